@@ -35,7 +35,6 @@ from p2pkv.agent.misses.lookups import UnreportedLookups
 from p2pkv.agent.ops.trace_recorder import Recordings
 from p2pkv.agent.peers.bundle import Transfers
 from p2pkv.agent.placement.bundle import Placement
-from p2pkv.agent.placement.late_pages import LatePages
 from p2pkv.agent.placement.shortage import Totals
 from p2pkv.agent.pool.bundle import join_pool, pool_bytes_per_s, report_peer, takes_part
 from p2pkv.agent.prefetch.hot_keys import HotKeysServer
@@ -97,7 +96,6 @@ class Assembly:
             load_bytes=lambda: self.plane.transfers.bytes_leased_to_peers(),
         )
         page_table = PageTable()
-        late_pages = LatePages(page_table)
         tiers = await open_tiers(
             config,
             exits,
@@ -108,7 +106,6 @@ class Assembly:
             ownership=ownership,
             network=network,
             pages=page_table,
-            hide_deleted=late_pages.hide_deleted,
             on_layouts_changed=lambda: publish_metadata(self.plane),
             on_blocks_stored=self._on_blocks_stored,
             on_written=self._on_written,
@@ -120,7 +117,7 @@ class Assembly:
             index, HybridModels(tiers.store.layouts).groups, tiers.holders.locate
         )
         blocks = tiers.blocks
-        placement = self._build_placement(state, tiers, late_pages, adoption)
+        placement = self._build_placement(state, tiers, adoption)
         events = self._build_kv_events(index, tiers)
         pages = PagesTransport(Pools(page_table, self._on_pages_changed), blocks, tiers.io)
         boot_id = Moment.now().boot_id
@@ -159,7 +156,7 @@ class Assembly:
         retention = Retention(
             config, state=state, network=network, tiers=tiers, transfers=transfers, deletions=deletions
         )
-        retirement = Retirement(blocks, placement.eviction, network, lambda: publish_metadata(self.plane))
+        retirement = Retirement(blocks, placement, network, lambda: publish_metadata(self.plane))
         exits.callback(retirement.stop)
         service = CacheService(
             node=node,
@@ -180,7 +177,7 @@ class Assembly:
         )
         hbm = HbmTier(service, network, transfers, pages, placement, tiers.lower, pool.claims)
         exits.callback(hbm.stop)
-        prefetcher = Prefetcher(service, network, transfers.intake, late_pages)
+        prefetcher = Prefetcher(service, network, transfers.intake, placement.pages)
         network.on(Protect, lambda _, request: placement.eviction.on_protect(request))
         warmup = WarmUp(service, network, prefetcher, transfers.intake, usable=transfers.sources.peers.usable)
         context = EngineContext(
@@ -189,7 +186,7 @@ class Assembly:
             order=tiers.prompts,
             listeners=PromptListeners(self._on_lookup, self._on_store, self._count_prompt, self._count_own_hit),
             hbm=hbm,
-            deletes=Deletes(blocks, late_pages, tiers.holders, deletions, network, absent_keys),
+            deletes=Deletes(blocks, placement.pages, tiers.holders, deletions, network, absent_keys),
             engine_deletions=deletions.engines,
             misses=misses,
             unreported=unreported,
@@ -238,7 +235,7 @@ class Assembly:
             service=service,
             hbm=hbm,
             misses=misses,
-            hot=HotKeysServer(tiers.store, network, tiers.prompts, late_pages),
+            hot=HotKeysServer(tiers.store, network, tiers.prompts, placement.pages),
             prefetcher=prefetcher,
             warmup=warmup,
             engines=engines,
@@ -246,26 +243,19 @@ class Assembly:
         )
         return self.plane
 
-    def _build_placement(
-        self, state: NodeState, tiers: Tiers, late_pages: LatePages, adoption: Adoption | None
-    ) -> Placement:
+    def _build_placement(self, state: NodeState, tiers: Tiers, adoption: Adoption | None) -> Placement:
         history = None
         checkpoints = None
         if adoption is not None:
             history = adoption.journal("eviction", list[History])
             checkpoints = KeptCheckpoints(adoption.journal(CHECKPOINTS, list[Saved]), tiers.store)
         return Placement(
-            tiers.store,
+            tiers.placement,
             self._config.store.eviction,
             in_pool=takes_part(self._config),
             state=state,
             layouts=tiers.blocks.layouts,
-            pages=late_pages,
             lower=tiers.lower,
-            quotas=tiers.quotas,
-            prompts=tiers.prompts,
-            reuse=tiers.reuse,
-            clock=time.monotonic,
             totals=self._shortage_totals,
             on_chosen=tiers.blocks.publish,
             journal=history,

@@ -14,6 +14,33 @@ from p2pkv.types import Layout
 
 REPORT_BYTES: Final = 128 << 20
 """Number of bytes after which a read reports progress. A report costs the event loop about 0.5 ms."""
+BATCH_BLOCKS_MAX: Final = 256
+BATCH_BYTES_MAX: Final = 128 << 20
+"""Maximum size of the range that one thread writes at a time. Each batch costs the event loop about 0.2 ms."""
+
+
+class Priority(enum.IntEnum):
+    """Why a block waits, the most urgent reason first. Mirrors native/disk/write_queue.hpp.
+
+    A block is *due* when its policy demands the write. An *early* write only uses a disk that has nothing else to do.
+    """
+
+    REQUIRED = 0  # written as given, whatever the policy
+    REUSED_DUE = 1
+    REUSED_EARLY = 2
+    DUE = 3
+    EARLY = 4
+
+
+class FollowUp(enum.IntEnum):
+    """What the queue does with a block after a write attempt. Mirrors native/disk/write_queue.hpp."""
+
+    FORGET = 0
+    RETRY_NOW = 1
+    RETRY_IF_OFFERED = 2  # it is lost if it leaves memory before that
+    NEVER_AGAIN = 3  # for as long as it stays in memory
+    LOST = 4
+    REMEMBER = 5  # it is written again if it is offered, but not for the sake of later blocks
 
 
 class WriteOutcome(enum.IntEnum):

@@ -11,6 +11,7 @@ from functools import partial
 from typing import NamedTuple
 
 from p2pkv.agent.placement.checkpoint_plan import CheckpointPlanner, states_of
+from p2pkv.agent.placement.disk_checkpoints import DiskCheckpoints
 from p2pkv.agent.placement.eviction import Eviction
 from p2pkv.agent.placement.facts import PeerFacts
 from p2pkv.agent.placement.sglang_pools import Answers
@@ -44,12 +45,14 @@ class CheckpointRecords:
         eviction: Eviction,
         shard_groups: ShardGroups,
         superseded: SupersededCheckpoints,
+        on_disk: DiskCheckpoints | None,
     ) -> None:
         self._store = store
         self._peers = peers
         self._eviction = eviction
         self._shard_groups = shard_groups
         self._superseded = superseded
+        self._on_disk = on_disk
         self._planners: dict[int, tuple[list[Layout], CheckpointPlanner]] = {}  # by the namespace of the anchors
         self._answers = Answers()
 
@@ -103,6 +106,9 @@ class CheckpointRecords:
         if advisor is None:
             return False
         cached = planner.on_lookup(lookup, advisor.checkpoints, self._eviction.clock())
-        if cached is not None:
-            self._superseded.on_lookup(advisor.checkpoints, lookup, cached)
+        if cached is None:
+            return True
+        if self._on_disk is not None:
+            self._on_disk.on_lookup(lookup, cached)
+        self._superseded.on_lookup(advisor.checkpoints, lookup, cached)
         return True

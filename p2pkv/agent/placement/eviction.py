@@ -24,15 +24,13 @@ from p2pkv.index.growing_prompt import StoreBatch
 from p2pkv.index.hashing import KEY_BYTES
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.advisor import EvictionAdvisor
-from p2pkv.store.eviction.policy import Policy, policy_class
+from p2pkv.store.eviction.policy import LRU, NONE, Policy, policy_class
 from p2pkv.store.eviction.pooled import PooledAdvisor
 from p2pkv.store.eviction.reuse import History, LeafLru, ReuseAware
 from p2pkv.wire.protect import Protect, Protected
 
 log = logging.getLogger(__name__)
 
-LRU: Final = "lru"
-NONE: Final = "none"
 STEP_BLOCKS: Final = 512
 """Number of KV blocks passed to the eviction policy per event loop iteration, rounded up to a whole prompt. One batch
 takes under a millisecond.

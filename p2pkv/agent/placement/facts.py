@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Protocol
 
-from p2pkv.agent.placement.checkpoint_plan import CachedPrefix
 from p2pkv.index.chain import Chain
 from p2pkv.ranges import Ranges
 from p2pkv.wire.pages import AttachPool
@@ -84,10 +83,6 @@ class LowerTierFacts(Protocol):
 
     def on_reused(self, blocks: Chain) -> None:
         """Mark the disk's copies of reused blocks as used, and offer it the others."""
-        ...
-
-    def on_hybrid_lookup(self, prompt: Chain, cached: CachedPrefix) -> None:
-        """Have the disk evict first the checkpoints that a request's hit supersedes."""
         ...
 
     def can_copy_pages(self, namespace: int) -> bool:

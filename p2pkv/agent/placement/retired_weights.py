@@ -6,11 +6,10 @@ Weights from files are never retired, because a restarted engine has them again.
 from __future__ import annotations
 
 from collections.abc import Iterable, Set
-from typing import Final, NamedTuple
+from typing import Final
 
-from p2pkv.index.adapter_keys import is_adapter_version
-from p2pkv.index.key_recipe import is_recipe
-from p2pkv.types import PRIVATE_PREFIX, UPDATED_PREFIX, Layout
+from p2pkv.index.weights import Weights, can_retire
+from p2pkv.types import Layout
 
 ABSENCE_S: Final = 60.0
 """Time in seconds for which engines may be away, as during an agent's restart, before their weights count as gone."""
@@ -18,29 +17,6 @@ KEPT_LAYOUTS: Final = 32
 """Number of retired layouts that stay for a rollback. Each one slows down lookups, and enlarges the node's metadata."""
 KEPT_LAYOUTS_MAX: Final = 256
 """The same limit for layouts that were in use within :data:`ABSENCE_S`. It leaves most of the store's table free."""
-
-
-class Weights(NamedTuple):
-    """What the layouts of all ranks and KV groups of one set of weights have in common."""
-
-    tenant: str
-    model: str
-    revision: str
-
-    @classmethod
-    def of(cls, layout: Layout) -> Weights:
-        """Return the weights of a layout."""
-        return cls(layout.tenant, layout.model, layout.revision)
-
-
-def can_retire(layout: Layout) -> bool:
-    """Return whether a layout's weights exist only in running engines."""
-    return layout.revision.startswith((UPDATED_PREFIX, PRIVATE_PREFIX))
-
-
-def weights_of(layouts: Iterable[Layout]) -> set[Weights]:
-    """Return the weights of those layouts that are not placeholders."""
-    return {Weights.of(layout) for layout in layouts if not is_adapter_version(layout) and not is_recipe(layout)}
 
 
 class RetiredWeights:

@@ -79,7 +79,6 @@ class SupersededCheckpoints:
 
     def on_lookup(self, table: CheckpointTable, prompt: Chain, cached: CachedPrefix) -> None:
         """Count what a request gains from a superseded checkpoint, or would gain if that had stayed."""
-        self._lower.on_hybrid_lookup(prompt, cached)
         if not self._superseded:
             return
         runs = self._superseded.runs(prompt[: cached.attention_blocks].keys)

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import enum
 import itertools
 from typing import Final, Literal
 
 from p2pkv._native import WriteQueue
 from p2pkv.agent.placement.reuse_history import ReuseHistory
 from p2pkv.agent.placement.write_budget import WriteBudget
-from p2pkv.agent.placement.write_plan import BATCH_BLOCKS_MAX, BATCH_BYTES_MAX, STRIPE_SHARE, Rules, WritePlanner
+from p2pkv.agent.placement.write_plan import STRIPE_SHARE, Rules, WritePlanner
 from p2pkv.agent.placement.write_shares import RecentShares
 from p2pkv.ranges import Ranges
 from p2pkv.store.base import BlockRange
+from p2pkv.store.tier import BATCH_BLOCKS_MAX, BATCH_BYTES_MAX, Priority
 
 WritePolicy = Literal["reused", "all", "through", "none"]
 
@@ -20,30 +20,6 @@ CANDIDATES_MAX: Final = 512
 """Number of candidates that one step considers."""
 PLANS_MAX: Final = 8
 """Number of prompts that one step plans, at 0.1 to 1 ms each."""
-
-
-class Priority(enum.IntEnum):
-    """Why a block waits, the most urgent reason first. Mirrors native/disk/write_queue.hpp.
-
-    A block is *due* when its policy demands the write. An *early* write only uses a disk that has nothing else to do.
-    """
-
-    REQUIRED = 0  # written as given, whatever the policy
-    REUSED_DUE = 1
-    REUSED_EARLY = 2
-    DUE = 3
-    EARLY = 4
-
-
-class FollowUp(enum.IntEnum):
-    """What the queue does with a block after a write attempt. Mirrors native/disk/write_queue.hpp."""
-
-    FORGET = 0
-    RETRY_NOW = 1
-    RETRY_IF_OFFERED = 2  # it is lost if it leaves memory before that
-    NEVER_AGAIN = 3  # for as long as it stays in memory
-    LOST = 4
-    REMEMBER = 5  # it is written again if it is offered, but not for the sake of later blocks
 
 
 _REUSED: Final = (Priority.REUSED_DUE, Priority.REUSED_EARLY)

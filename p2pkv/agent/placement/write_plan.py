@@ -20,12 +20,9 @@ from p2pkv.ranges import Ranges
 from p2pkv.store.base import BlockRange, slot_bytes_for
 from p2pkv.store.dram import DramStore
 from p2pkv.store.quotas import Quotas
-from p2pkv.store.tier import LowerTier
+from p2pkv.store.tier import BATCH_BLOCKS_MAX, BATCH_BYTES_MAX, LowerTier
 from p2pkv.types import DEFAULT_TENANT, Layout
 
-BATCH_BLOCKS_MAX: Final = 256
-BATCH_BYTES_MAX: Final = 128 << 20
-"""Maximum size of the range that one thread writes at a time. Each batch costs the event loop about 0.2 ms."""
 STRIPE_SHARE: Final = 1 / 64
 """Fraction of the arena by which one rank or KV group may get ahead of the others, if that is less than a batch."""
 LOOKBACK_BLOCKS: Final = 8
@@ -91,6 +88,8 @@ class WritePlanner:
 
     Args:
         capacity_bytes: the tier's capacity, or 0 for no limit.
+        slots: how blocks fill that capacity, if not entirely.
+        quotas: the tenants' limits in the tier.
         elsewhere: callback that flags, given index keys, the blocks that a peer has on its disk.
         superseded: callback that returns, given index keys, the indices of the checkpoints that need no write.
     """

@@ -56,7 +56,7 @@ def join_pool(
         on_claimed=on_claimed,
         bytes_per_s=pool_bytes_per_s(config, transfers),
         link=LinkShare(lambda: transfers.sources.link_bytes_per_s, transfers.reads.traffic, placement.eviction.clock),
-        reuse=ReuseMarks(tiers.store, tiers.reuse, tiers.lower) if tiers.lower else None,
+        reuse=ReuseMarks(tiers.store, tiers.placement, tiers.lower) if tiers.lower else None,
     )
     if takes_part(config):
         for request, handler in member.handlers.items():

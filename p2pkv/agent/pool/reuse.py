@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 
-from p2pkv.agent.placement.reuse_history import ReuseHistory
+from p2pkv.agent.placement.bundle import TierPlacement
 from p2pkv.agent.tiers.lower_tiers import LowerTiers
 from p2pkv.index.chain import Chain
 from p2pkv.index.hashing import index_keys
@@ -14,15 +14,11 @@ from p2pkv.store.dram import DramStore
 
 
 class ReuseMarks:
-    """Reads and sets the marks for which a node writes a block to its lower tiers.
+    """Reads and sets the marks for which a node writes a block to its lower tiers."""
 
-    Args:
-        history: the blocks that count as reused when they are stored.
-    """
-
-    def __init__(self, store: DramStore, history: ReuseHistory, lower: LowerTiers) -> None:
+    def __init__(self, store: DramStore, placement: TierPlacement, lower: LowerTiers) -> None:
         self._store = store
-        self._history = history
+        self._history = placement.history
         self._lower = lower
 
     def unwritten(self, namespace: int, hashes: Sequence[bytes]) -> bytes:

@@ -13,9 +13,7 @@ from pathlib import Path
 from p2pkv._native import PageTable
 from p2pkv.agent.kept.adoption import Adoption
 from p2pkv.agent.kept.prompts import FILES, KeptPromptOrder, Range
-from p2pkv.agent.placement.arena_pressure import ArenaPressure
-from p2pkv.agent.placement.eviction import NONE
-from p2pkv.agent.placement.reuse_history import NewBlocks, ReuseHistory
+from p2pkv.agent.placement.bundle import TierPlacement
 from p2pkv.agent.tiers.announcer import SELF_SLOT, Announcer, OnPublished
 from p2pkv.agent.tiers.disk import DiskTier
 from p2pkv.agent.tiers.holders import KnownHolders
@@ -34,6 +32,7 @@ from p2pkv.store.arena import Arena
 from p2pkv.store.base import Block, BlockRange, LeaseLimits, Reservation
 from p2pkv.store.directory import DirectoryFiles
 from p2pkv.store.dram import DramStore
+from p2pkv.store.eviction.policy import NONE
 from p2pkv.store.memory import available_memory, usable_cpus
 from p2pkv.store.quotas import Quotas
 from p2pkv.store.verifier import Verifier
@@ -54,8 +53,7 @@ class Tiers:
     holders: KnownHolders
     lower: LowerTiers
     quotas: Quotas
-    pressure: ArenaPressure
-    reuse: ReuseHistory
+    placement: TierPlacement
     prompts: PromptOrder
     peer_disks: PeerDisks
     directory: DirectoryFiles | None
@@ -70,7 +68,7 @@ class Tiers:
         for tier in self.lower:
             tier.demotion.suspended = True
         if self.adoption is not None:
-            catching_up = asyncio.create_task(recover_arena(self.blocks, self.quotas, self.pressure))
+            catching_up = asyncio.create_task(recover_arena(self.blocks, self.placement))
             exits.callback(catching_up.cancel)
             self.blocks.publish()
         if self.lower.disk is not None:
@@ -91,7 +89,6 @@ async def open_tiers(
     ownership: OwnershipLog,
     network: PeerNetwork,
     pages: PageTable,
-    hide_deleted: Callable[[bytes, Sequence[int]], Sequence[int]],
     on_layouts_changed: Callable[[], None],
     on_blocks_stored: Callable[[Sequence[int]], None],
     on_written: Callable[[BlockRange], None],
@@ -104,7 +101,7 @@ async def open_tiers(
         exits: the exit stack on which the tiers' cleanup is registered.
         adoption: the open kept memory, or None to allocate an arena.
         tenants: the tenants that ``engine.tenants`` names, if any.
-        pages, hide_deleted: see :class:`Announcer`.
+        pages: see :class:`Announcer`.
         on_layouts_changed: callback invoked when the set of KV-cache layouts in the block store changes. It is not
             invoked before this function returns.
         on_blocks_stored: callback invoked with the index keys of blocks that were added to the arena. It must pass them
@@ -149,7 +146,7 @@ async def open_tiers(
     exits.callback(io.stop)
     quotas = Quotas(config.store.quotas, arena.capacity_bytes, key="store.quotas")
 
-    reuse = ReuseHistory(index, NewBlocks(arena.capacity_bytes, store.block_bytes, time.monotonic))
+    placement = TierPlacement(store, prompts, quotas, index, pages, time.monotonic)
     disk = None
     shared = None
     peer_disks = PeerDisks(index, network)
@@ -160,8 +157,7 @@ async def open_tiers(
             store=store,
             arena=arena,
             io=io,
-            reuse=reuse,
-            prompts=prompts,
+            placement=placement,
             on_clear=clear_quarantine,
             on_changes=publish,
             on_peer_disks=peer_disks.have,
@@ -178,8 +174,7 @@ async def open_tiers(
             index=index,
             own_slot=SELF_SLOT,
             ownership=ownership,
-            reuse=reuse,
-            prompts=prompts,
+            placement=placement,
             network=network,
             on_changes=publish,
             on_clear=clear_quarantine,
@@ -195,19 +190,18 @@ async def open_tiers(
         ownership,
         pages,
         list(lower),
-        hide_deleted=hide_deleted,
+        hide_deleted=placement.pages.hide_deleted,
         on_left_disk=on_left_disk,
         on_kept_in_memory=lower.forget_disk_victims,
-        on_left_tiers=reuse.evicted.add,
+        on_left_tiers=placement.history.evicted.add,
         on_published=on_blocks_changed,
     )
-    pressure = ArenaPressure(store, quotas)
     blocks = LocalBlocks(
         store,
         arena,
         lower,
         announcer,
-        pressure,
+        placement,
         tenants=tenants,
         on_layouts=on_layouts_changed,
         on_stored=on_blocks_stored,
@@ -225,8 +219,7 @@ async def open_tiers(
         holders=holders,
         lower=lower,
         quotas=quotas,
-        pressure=pressure,
-        reuse=reuse,
+        placement=placement,
         prompts=prompts,
         peer_disks=peer_disks,
         directory=directory,

@@ -1,7 +1,7 @@
 """Demotion: writes KV blocks to a lower tier in the background, before they are evicted from memory.
 
-This module runs the writes. ``write_backlog`` decides whose prompt is next, and ``write_plan`` which of its blocks are
-written. Eviction never waits for a write: a tier that is too slow loses whole prompts or their ends.
+This module runs the writes. Placement decides whose prompt is next, and which of its blocks are written.
+Eviction never waits for a write: a tier that is too slow loses whole prompts or their ends.
 """
 
 from __future__ import annotations
@@ -13,24 +13,16 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final, NamedTuple
 
-from p2pkv._native import WriteQueue
-from p2pkv.agent.placement.flush_order import FlushOrder
-from p2pkv.agent.placement.read_room import ReadRoom
-from p2pkv.agent.placement.reuse_history import ReuseHistory
-from p2pkv.agent.placement.write_backlog import FollowUp, Priority, WriteBacklog, WritePolicy
-from p2pkv.agent.placement.write_budget import WriteBudget
-from p2pkv.agent.placement.write_plan import BATCH_BLOCKS_MAX, BATCH_BYTES_MAX, Slots, WritePlanner
+from p2pkv.agent.placement.bundle import TierWrites
 from p2pkv.agent.tiers.arrivals import Arrivals
 from p2pkv.agent.tiers.promotion import shutdown_pool
 from p2pkv.agent.tiers.tier_order import TierOrder
 from p2pkv.index.chain import Chain
-from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.ranges import Ranges
 from p2pkv.store.arena import Arena
 from p2pkv.store.base import BlockRange, BlockState
 from p2pkv.store.dram import DramStore
-from p2pkv.store.quotas import Quotas
-from p2pkv.store.tier import LowerTier, WriteOutcome
+from p2pkv.store.tier import BATCH_BLOCKS_MAX, BATCH_BYTES_MAX, FollowUp, LowerTier, Priority, WriteOutcome
 
 log = logging.getLogger(__name__)
 
@@ -61,22 +53,15 @@ class Demotion:
     its own thread pool.
 
     Args:
-        write: the write policy (docs/tiers.md).
         early: whether a large tier gets the policy's blocks on arrival, instead of shortly before their eviction. That
             takes about as many writes, but neither a burst of arrivals nor a restart finds the blocks unwritten.
-        write_max: maximum number of bytes to write per day, or 0 for no limit.
         stop_s: maximum time in seconds spent writing in-memory blocks at shutdown. The most recently used blocks are
             written first.
         writers: replaces the fixed number of threads per device.
         batch_bytes_min: the amount of queued blocks that is not worth dividing among several threads.
         exact: True if the tier reliably reports which blocks it has. If False, the "through" policy queues every newly
             stored block, even if the tier appears to have a copy.
-        capacity_bytes: the tier's capacity, or 0 for no limit.
-        slots: how blocks fill that capacity, if not entirely.
-        quotas: the per-tenant capacity quotas of the tier.
         order: the tier's prompt order, or None if the tier's eviction order cannot be changed.
-        elsewhere: callback that flags, given index keys, the cold blocks that need no write because a peer has them.
-        superseded: callback that returns, given index keys, the indices of the checkpoints that need no write.
         on_written: callback invoked with each batch whose write has ended.
         take_moved_bytes: callback that returns how much the tier has written since the last call to move its blocks.
     """
@@ -86,23 +71,15 @@ class Demotion:
         store: DramStore,
         arena: Arena,
         tier: LowerTier,
-        history: ReuseHistory,
-        prompts: PromptOrder,
+        writes: TierWrites,
         *,
-        write: WritePolicy,
         early: bool = False,
-        write_max: int = 0,
         stop_s: float,
         devices: int = 1,
         writers: Writers | None = None,
         batch_bytes_min: int = 0,
         exact: bool = True,
-        capacity_bytes: int = 0,
-        slots: Slots | None = None,
-        quotas: Quotas | None = None,
         order: TierOrder | None = None,
-        elsewhere: Callable[[bytes], bytes] | None = None,
-        superseded: Callable[[bytes], Ranges] = lambda keys: Ranges(),
         on_written: Callable[[BlockRange], None] = lambda blocks: None,
         take_moved_bytes: Callable[[], int] = lambda: 0,
         clock: Callable[[], float] = time.monotonic,
@@ -112,33 +89,23 @@ class Demotion:
         self._store = store
         self._arena = arena
         self._tier = tier
-        self._write_policy = write
+        self._write_policy = writes.policy
         self._exact = exact
         self._early = early
         self._arrivals = Arrivals(store, self._on_gathered)
         self._order = order
-        self._planner = WritePlanner(
-            store,
-            tier,
-            history,
-            prompts,
-            capacity_bytes=capacity_bytes,
-            slots=slots,
-            quotas=quotas,
-            elsewhere=elsewhere,
-            superseded=superseded,
-        )
-        self._flush_order = FlushOrder(store, tier, prompts, self._planner)
-        self.budget = WriteBudget(write_max, clock)
+        self._planner = writes.planner
+        self._flush_order = writes.flush_order
+        self.budget = writes.budget
         self._stop_s = stop_s
         self._clock = clock
         self._writing_min = THREADS * devices
         self._writers = writers or Writers(THREADS * devices, lambda block_bytes: THREADS * devices)
         self._threads = ThreadPoolExecutor(self._writers.threads_max, thread_name_prefix="p2pkv-demote")
         self._batch_bytes_min = batch_bytes_min
-        self._queue = WriteQueue()
-        self._backlog = WriteBacklog(self._queue, self._planner, history, write, self.budget)
-        self._read_room = ReadRoom(store, tier, self._planner, self._backlog)
+        self._queue = writes.queue
+        self._backlog = writes.backlog
+        self._read_room = writes.read_room
         self._next_step: asyncio.Handle | None = None
         self._sweep_at = clock()
         self._backlog_paused = False  # writes have been paused since the queue was last empty

@@ -10,10 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from p2pkv.agent.placement.arena_pressure import COLD_SHARE
-from p2pkv.agent.placement.disk_checkpoints import DiskCheckpoints
-from p2pkv.agent.placement.reuse_history import ReuseHistory
-from p2pkv.agent.placement.write_plan import LARGE_TIER_FACTOR, Slots
+from p2pkv.agent.placement.bundle import TierPlacement
 from p2pkv.agent.tiers.demotion import Demotion
 from p2pkv.agent.tiers.disk_index import STEP_BLOCKS, DiskIndex
 from p2pkv.agent.tiers.promotion import CALL_THREADS, TierTransport, shutdown_pool
@@ -24,13 +21,11 @@ from p2pkv.config import parse_size
 from p2pkv.fetch.plan import ON_DISK
 from p2pkv.file_threads import FileThreads, FileWriter
 from p2pkv.index.chain import Chain
-from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.arena import Arena
 from p2pkv.store.backoff import TierHealth
 from p2pkv.store.base import BlockRange
 from p2pkv.store.disk import DiskStore
 from p2pkv.store.disk_guard import DiskGuard
-from p2pkv.store.disk_manifest import SLOT_BYTES_MIN
 from p2pkv.store.disk_reader import DiskReader
 from p2pkv.store.disks import Disks
 from p2pkv.store.dram import DramStore, StoreChanges
@@ -54,8 +49,6 @@ WRITE_WAIT_S: Final = 1.0
 """Seconds that a deletion waits for a write, which fit into a client's deadline. A disk discards a write whose block
 has left the arena, so this only has to cover the instant between that check and the commit, which involves no I/O.
 """
-RETURNED_SHARE_MAX: Final = 0.75
-"""Largest fraction of a disk in which returned prompts outlast newer ones. The rest gives new prompts their chance."""
 
 
 class DiskTier:
@@ -74,10 +67,8 @@ class DiskTier:
         quotas: Quotas,
         on_changes: Callable[[], None],
         budget_file: WriteBudgetFile | None = None,
-        checkpoints: DiskCheckpoints | None = None,
     ) -> None:
         self.store = disk
-        self.checkpoints = checkpoints
         self.threads = FileThreads("disk-call", CALL_THREADS)
         self.transport = transport
         self.demotion = demotion
@@ -103,8 +94,7 @@ class DiskTier:
         store: DramStore,
         arena: Arena,
         io: IoWorkers,
-        reuse: ReuseHistory,
-        prompts: PromptOrder,
+        placement: TierPlacement,
         on_clear: Callable[[tuple[str, int]], None],
         on_peer_disks: Callable[[bytes], bytes],
         on_changes: Callable[[], None],
@@ -119,9 +109,9 @@ class DiskTier:
         """
         capacity = parse_size(settings.capacity, key="disk.capacity")
         disk = await asyncio.to_thread(Disks, settings.path, capacity, state_dir)
-        disk.resist_scans(returned_share_max(disk.capacity_bytes, arena.capacity_bytes))
+        reuse = placement.history
         order = TierOrder(
-            prompts,
+            placement.prompts,
             disk.touch,
             REORDER_S,
             store.layouts,
@@ -137,25 +127,18 @@ class DiskTier:
         reader = DiskReader(disk, arena.view(0, arena.capacity_bytes), settings.threads)
         transport = TierTransport("disk", disk, reader, io, on_clear=on_clear, on_read=on_read)
         quotas = Quotas(settings.quotas, disk.capacity_bytes, key="disk.quotas")
-        checkpoints = DiskCheckpoints(disk, prompts, store.layouts)
+        write_max = parse_size(settings.write_max_per_day or "0", key="disk.write_max_per_day")
+        writes = placement.writes_to_disk(disk, settings.write, write_max, quotas, on_peer_disks)
         demotion = Demotion(
             store,
             arena,
             disk,
-            reuse,
-            prompts,
-            write=settings.write,
+            writes,
             early=True,
-            write_max=parse_size(settings.write_max_per_day or "0", key="disk.write_max_per_day"),
             stop_s=settings.stop_s,
             devices=len(disk.all),
             batch_bytes_min=BATCH_BYTES_MIN,
-            capacity_bytes=disk.capacity_bytes,
-            slots=Slots(sum(device.extents_bytes for device in disk.all), SLOT_BYTES_MIN),
-            quotas=quotas,
             order=order,
-            elsewhere=on_peer_disks,
-            superseded=checkpoints.superseded,
             on_written=on_written,
             take_moved_bytes=disk.take_moved_bytes,
         )
@@ -163,7 +146,7 @@ class DiskTier:
         if state_dir is not None and demotion.budget.bytes_per_day:
             budget_file = WriteBudgetFile(state_dir, demotion.budget)
             await budget_file.load()
-        return cls(disk, transport, demotion, quotas, on_changes, budget_file, checkpoints)
+        return cls(disk, transport, demotion, quotas, on_changes, budget_file)
 
     @property
     def health(self) -> list[TierHealth]:
@@ -314,16 +297,6 @@ class DiskTier:
         await self.transport.stop()
         self.threads.close()
         await asyncio.to_thread(self.store.close)
-
-
-def returned_share_max(disk_bytes: int, arena_bytes: int) -> float:
-    """Return the largest share of the disk tier that returned prompts may get.
-
-    The rest must keep a new block from its write until it leaves the arena. Otherwise it would be written twice.
-    """
-    is_written_early = disk_bytes >= LARGE_TIER_FACTOR * arena_bytes
-    duplicate_bytes = arena_bytes if is_written_early else COLD_SHARE * arena_bytes
-    return max(0.0, min(RETURNED_SHARE_MAX, 1 - duplicate_bytes / disk_bytes))
 
 
 def _check(guard: DiskGuard) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Collection, Sequence
 
-from p2pkv.agent.placement.arena_pressure import ArenaPressure
+from p2pkv.agent.placement.bundle import TierPlacement
 from p2pkv.agent.tiers.announcer import Announcer
 from p2pkv.agent.tiers.arena_sample import ArenaSample
 from p2pkv.agent.tiers.layouts import Layouts
@@ -26,7 +26,7 @@ class LocalBlocks:
     stores the blocks fetched from peers.
 
     Args:
-        pressure: decides which blocks exceed a quota, and which ones are offered to the lower tiers.
+        placement: decides which blocks exceed a quota, and which ones are offered to the lower tiers.
         on_layouts: callback invoked when the set of KV-cache layouts in the block store has changed.
         on_stored: callback invoked with the index keys of blocks that were added to the arena.
     """
@@ -37,7 +37,7 @@ class LocalBlocks:
         arena: Arena,
         lower: LowerTiers,
         announcer: Announcer,
-        pressure: ArenaPressure,
+        placement: TierPlacement,
         *,
         tenants: Collection[str] = (),
         on_layouts: Callable[[], None] = lambda: None,
@@ -50,7 +50,7 @@ class LocalBlocks:
         self.discards = Discards()
         self.layouts = Layouts(store, on_layouts, self.publish, tenants)
         self.sample = ArenaSample(store)
-        self._pressure = pressure
+        self._pressure = placement.pressure
         self._on_stored = on_stored
 
     @property

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from p2pkv.agent.placement.checkpoint_plan import CachedPrefix
 from p2pkv.agent.tiers.demotion import Demotion
 from p2pkv.agent.tiers.disk import DiskTier
 from p2pkv.agent.tiers.peer_disks import PeerDisks
@@ -71,11 +70,6 @@ class LowerTiers:
         """Mark the disk's copies of reused blocks as used, and offer it the others."""
         if blocks and self.disk is not None:
             self.disk.demotion.on_reused(blocks.namespace, blocks.hashes)
-
-    def on_hybrid_lookup(self, prompt: Chain, cached: CachedPrefix) -> None:
-        """Have the disk evict first the checkpoints that a request's hit supersedes."""
-        if self.disk is not None and self.disk.checkpoints is not None:
-            self.disk.checkpoints.on_lookup(prompt, cached)
 
     def forget_disk_victims(self, keys: bytes) -> None:
         """Handle blocks that the disk has evicted, but that memory still has, given by packed index keys.

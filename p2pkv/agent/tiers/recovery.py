@@ -6,27 +6,26 @@ import asyncio
 from collections.abc import Coroutine
 from typing import Final
 
-from p2pkv.agent.placement.arena_pressure import ArenaPressure
+from p2pkv.agent.placement.bundle import TierPlacement
 from p2pkv.agent.tiers.disk import DiskTier
 from p2pkv.agent.tiers.local_blocks import LocalBlocks
 from p2pkv.errors import P2PKVError
 from p2pkv.store.discards import describe_blocks
-from p2pkv.store.quotas import Quotas
 
 CATCH_UP_PAUSE_S: Final = 0.02
 
 
-def recover_arena(blocks: LocalBlocks, quotas: Quotas, pressure: ArenaPressure) -> Coroutine[None, None, None]:
+def recover_arena(blocks: LocalBlocks, placement: TierPlacement) -> Coroutine[None, None, None]:
     """Return the work that applies quotas and demotion to an adopted arena in steps, which the caller must run."""
-    if quotas:
-        for text in quotas.describe_excess(blocks.store):
+    if placement.quotas:
+        for text in placement.quotas.describe_excess(blocks.store):
             blocks.discards.report(text)
-    pressure.begin_catch_up()
-    return _catch_up(blocks, pressure)
+    placement.pressure.begin_catch_up()
+    return _catch_up(blocks, placement)
 
 
-async def _catch_up(blocks: LocalBlocks, pressure: ArenaPressure) -> None:
-    while pressure.advance():
+async def _catch_up(blocks: LocalBlocks, placement: TierPlacement) -> None:
+    while placement.pressure.advance():
         blocks.publish()
         await asyncio.sleep(CATCH_UP_PAUSE_S)
 

@@ -11,13 +11,13 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from p2pkv._native import Store
-from p2pkv.agent.placement.eviction import Eviction
-from p2pkv.agent.placement.retired_weights import RetiredWeights, Weights, can_retire, weights_of
+from p2pkv.agent.placement.bundle import Placement
 from p2pkv.agent.tiers.local_blocks import LocalBlocks
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.gossip.tasks import log_failure
 from p2pkv.gossip.views import PeerState, layouts_in_use
 from p2pkv.index.key_map import KeyMap
+from p2pkv.index.weights import Weights, can_retire, weights_of
 from p2pkv.store.base import BlockRange
 from p2pkv.types import Layout, namespace_of
 from p2pkv.wire.peer import NodeMetadata
@@ -27,20 +27,20 @@ STEP_BLOCKS: Final = 2_048
 
 
 class Retirement:
-    """Applies :class:`RetiredWeights` to this node's tiers. Runs on the event loop thread.
+    """Applies placement's choice of retired layouts to this node's tiers. Runs on the event loop thread.
 
     Args:
         advertise: callback that tells peers which layouts this node's engines use.
     """
 
     def __init__(
-        self, blocks: LocalBlocks, eviction: Eviction, network: PeerNetwork, advertise: Callable[[], None]
+        self, blocks: LocalBlocks, placement: Placement, network: PeerNetwork, advertise: Callable[[], None]
     ) -> None:
         self._blocks = blocks
-        self._eviction = eviction
+        self._eviction = placement.eviction
         self._network = network
         self._advertise = advertise
-        self._weights = RetiredWeights()
+        self._weights = placement.retired_weights
         self._at_peers: dict[int, tuple[NodeMetadata, set[Weights]]] = {}
         self._task: asyncio.Task[None] | None = None
 

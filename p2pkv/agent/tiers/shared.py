@@ -22,7 +22,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from p2pkv.agent.placement.reuse_history import ReuseHistory
+from p2pkv.agent.placement.bundle import TierPlacement
 from p2pkv.agent.tiers.demotion import Demotion, Writers
 from p2pkv.agent.tiers.promotion import CALL_THREADS, SHUTDOWN_TIMEOUT_S, TierTransport
 from p2pkv.agent.tiers.shared_allowance import AllowanceRequests
@@ -40,7 +40,6 @@ from p2pkv.index.chain import Chain
 from p2pkv.index.hashing import index_keys, pack_keys
 from p2pkv.index.ownership import OwnershipLog
 from p2pkv.index.prefix import PrefixIndex
-from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.arena import Arena
 from p2pkv.store.backoff import PAUSE_S, TierHealth
 from p2pkv.store.base import BlockRange
@@ -185,8 +184,7 @@ class SharedTier:
         own_slot: int,
         ownership: OwnershipLog,
         network: PeerNetwork,
-        reuse: ReuseHistory,
-        prompts: PromptOrder,
+        placement: TierPlacement,
         on_changes: Callable[[], None],
         on_clear: Callable[[tuple[str, int]], None],
         on_batch_written: Callable[[BlockRange], None],
@@ -249,9 +247,11 @@ class SharedTier:
         if self.read_only:
             order = None
         elif self.store.renewals is not None:
-            order = TierOrder(prompts, self.store.renewals.add, REORDER_S, store.layouts, beginnings_first=True)
+            order = TierOrder(
+                placement.prompts, self.store.renewals.add, REORDER_S, store.layouts, beginnings_first=True
+            )
         else:
-            order = TierOrder(prompts, touch, REORDER_S, store.layouts)
+            order = TierOrder(placement.prompts, touch, REORDER_S, store.layouts)
         self._read_watchers: list[OnRead] = [order.on_used] if order else []
         self._reader = SharedReader(self.store, arena.view(0, arena.capacity_bytes), settings.threads)
         self.transport = TierTransport(
@@ -266,13 +266,10 @@ class SharedTier:
             store,
             arena,
             self.store,
-            reuse,
-            prompts,
-            write=settings.write,
+            placement.writes_to(self.store, settings.write, capacity_bytes=self.capacity_bytes),
             stop_s=settings.stop_s,
             writers=Writers(self.store.write_concurrency.limits.blocks_max, self._write_limit),
             exact=False,
-            capacity_bytes=self.capacity_bytes,
             order=order,
             on_written=on_batch_written,
         )

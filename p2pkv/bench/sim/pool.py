@@ -20,11 +20,8 @@ from p2pkv._native import PageTable
 from p2pkv.agent.misses.checkpoints import has_departed
 from p2pkv.agent.misses.counter import HISTORY_RECORDS
 from p2pkv.agent.peers.link_reads import Traffic
-from p2pkv.agent.placement.bundle import Placement
-from p2pkv.agent.placement.eviction import LRU
-from p2pkv.agent.placement.late_pages import LatePages
+from p2pkv.agent.placement.bundle import Placement, TierPlacement
 from p2pkv.agent.placement.load_protection import Protection
-from p2pkv.agent.placement.reuse_history import ReuseHistory
 from p2pkv.agent.pool.link_share import LinkShare
 from p2pkv.agent.pool.member import PoolMember
 from p2pkv.agent.pool.moves import BATCH_BYTES
@@ -46,6 +43,7 @@ from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.base import PAGE_BYTES, slot_bytes_for
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.advisor import STORE_BATCH_BLOCKS
+from p2pkv.store.eviction.policy import LRU
 from p2pkv.store.quotas import Quotas
 from p2pkv.types import CHECKSUM_BYTES, Layout, Tier
 from p2pkv.wire.causes import EVICTION_AGES_S
@@ -81,18 +79,9 @@ class Node:
         self.namespace = layouts.open(msgspec.structs.replace(LAYOUT, block_bytes=block_bytes))
         self.state = NodeState()
         quotas = Quotas((), 0, key="")
+        tiers = TierPlacement(self.store, PromptOrder(), quotas, PrefixIndex(max_nodes=1), PageTable(), cell.clock)
         self.placement = Placement(
-            self.store,
-            cell.policy,
-            in_pool=pooled,
-            state=self.state,
-            layouts=layouts,
-            pages=LatePages(PageTable()),
-            lower=LowerTiers(),
-            quotas=quotas,
-            prompts=PromptOrder(),
-            reuse=ReuseHistory(PrefixIndex(max_nodes=1)),
-            clock=cell.clock,
+            tiers, cell.policy, in_pool=pooled, state=self.state, layouts=layouts, lower=LowerTiers()
         )
         self.eviction = self.placement.eviction
         self.intake = Intake(self.placement.admission, self.store, self._fetch)

@@ -11,7 +11,7 @@
 
 namespace p2pkv::disk {
 
-// Both are documented in p2pkv.agent.placement.write_backlog.
+// Both are documented in p2pkv.store.tier.
 enum class FollowUp : uint8_t { forget, retry_now, retry_if_offered, never_again, lost, remember };
 enum class Priority : uint8_t { required, reused_due, reused_early, due, early };
 

@@ -21,6 +21,8 @@ POLICIES: Final = {
 }
 """Maps the name of each built-in eviction policy, as shown in reports, to the import path of its class."""
 
+LRU: Final = "lru"
+NONE: Final = "none"
 ALIASES: Final = {"ours": "reuse"}
 """Former policy names, which are accepted but not shown."""
 

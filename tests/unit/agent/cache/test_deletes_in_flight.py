@@ -12,17 +12,15 @@ from typing import Any
 from p2pkv._native import PageTable
 from p2pkv.agent.cache.delete import delete_local
 from p2pkv.agent.placement.late_pages import LatePages
-from p2pkv.agent.placement.reuse_history import ReuseHistory
 from p2pkv.agent.tiers.demotion import Demotion
 from p2pkv.agent.tiers.lower_tiers import LowerTiers
 from p2pkv.agent.tiers.shared import SharedTier
 from p2pkv.file_threads import FileThreads
-from p2pkv.index.prefix import PrefixIndex
-from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.base import BlockRange
 from p2pkv.store.dram import DramStore
 from p2pkv.store.tier import WriteOutcome
 from p2pkv.types import Layout
+from tests.unit.agent.cache.parts import tier_placement
 
 PAGE = 4096
 LAYOUT = Layout(model="m", revision="r", kv_dtype="bf16", block_tokens=16, block_bytes=PAGE)
@@ -68,9 +66,7 @@ def put(store: DramStore) -> None:
 async def test_a_deletion_outlasts_transfers_in_flight() -> None:
     store, tier = DramStore(1_000 * PAGE), SlowTier()
     arena: Any = SimpleNamespace(capacity_bytes=PAGE, view=lambda offset, length: memoryview(bytes(length)))
-    demotion = Demotion(
-        store, arena, tier, ReuseHistory(PrefixIndex(max_nodes=1)), PromptOrder(), write="through", stop_s=0.0
-    )
+    demotion = Demotion(store, arena, tier, tier_placement(store).writes_to(tier, "through"), stop_s=0.0)
     shared: Any = SimpleNamespace(store=tier, demotion=demotion, threads=FileThreads("test"))
     shared.erase = partial(SharedTier.erase, shared)
     blocks: Any = SimpleNamespace(

@@ -11,9 +11,7 @@ from p2pkv.agent.hbm.late_saves import LateSaves
 from p2pkv.agent.hbm.pools import Pools
 from p2pkv.agent.hbm.save_queue import DroppedSaves
 from p2pkv.agent.peers.link_reads import Traffic
-from p2pkv.agent.placement.bundle import Placement
-from p2pkv.agent.placement.late_pages import LatePages
-from p2pkv.agent.placement.reuse_history import ReuseHistory
+from p2pkv.agent.placement.bundle import Placement, TierPlacement
 from p2pkv.agent.pool.link_share import LinkShare
 from p2pkv.agent.pool.member import PoolMember
 from p2pkv.agent.tiers.intake import Intake
@@ -184,18 +182,10 @@ class Node(sim.Node):
         self.lower = LowerTiers(self.disk, None, self.peer_disks)
         table = PageTable()
         self.pools = Pools(table, self._on_pages_changed)
+        quotas = Quotas((), 0, key="")
+        tiers = TierPlacement(self.store, PromptOrder(), quotas, PrefixIndex(max_nodes=1), table, cell.clock)
         self.placement = Placement(
-            self.store,
-            cell.policy,
-            in_pool=True,
-            state=self.state,
-            layouts=self.layouts,
-            pages=LatePages(table),
-            lower=self.lower,
-            quotas=Quotas((), 0, key=""),
-            prompts=PromptOrder(),
-            reuse=ReuseHistory(PrefixIndex(max_nodes=1)),
-            clock=cell.clock,
+            tiers, cell.policy, in_pool=True, state=self.state, layouts=self.layouts, lower=self.lower
         )
         self.placement.shortage.update = lambda: None
         self.eviction = self.placement.eviction

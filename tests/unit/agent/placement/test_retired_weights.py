@@ -7,8 +7,9 @@ import pytest
 
 from p2pkv.agent.diagnostics import layouts as diagnostics
 from p2pkv.agent.placement.copies import Reason
-from p2pkv.agent.placement.retired_weights import ABSENCE_S, KEPT_LAYOUTS, RetiredWeights, weights_of
+from p2pkv.agent.placement.retired_weights import ABSENCE_S, KEPT_LAYOUTS, RetiredWeights
 from p2pkv.index.chain import Chain
+from p2pkv.index.weights import weights_of
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.advisor import EvictionAdvisor
 from p2pkv.store.eviction.policy import policy_class

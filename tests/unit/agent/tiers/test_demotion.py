@@ -15,13 +15,11 @@ from p2pkv._native import PageTable
 from p2pkv.agent.cache.delete import delete_local
 from p2pkv.agent.placement.arena_pressure import ArenaPressure
 from p2pkv.agent.placement.late_pages import LatePages
-from p2pkv.agent.placement.reuse_history import ReuseHistory
 from p2pkv.agent.tiers import demotion as demotion_module
 from p2pkv.agent.tiers.demotion import Demotion
 from p2pkv.agent.tiers.lower_tiers import LowerTiers
 from p2pkv.agent.tiers.tier_order import TierOrder
 from p2pkv.index.chain import Chain
-from p2pkv.index.prefix import PrefixIndex
 from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.base import BlockRange, BlockState
 from p2pkv.store.dram import DramStore
@@ -29,6 +27,7 @@ from p2pkv.store.quotas import Quotas
 from p2pkv.store.tier import WriteOutcome
 from p2pkv.types import Layout
 from tests.cluster.agents import until
+from tests.unit.agent.cache.parts import tier_placement
 
 SIZE = 1 << 20
 MEMORY = 16
@@ -45,22 +44,15 @@ class Node:
 
     paused = full = write_failing = False
 
-    def __init__(self, write: Any = "through", store: DramStore | None = None, **limits: Any) -> None:
+    def __init__(self, write: Any = "through", store: DramStore | None = None, **options: Any) -> None:
         self.writes: list[bytes] = []
         self.store = store or DramStore(MEMORY * SIZE)
         self.store.register(LAYOUT)
         arena: Any = SimpleNamespace(capacity_bytes=0, view=lambda offset, length: None)
         tier: Any = self
-        self.demotion = Demotion(
-            self.store,
-            arena,
-            tier,
-            ReuseHistory(PrefixIndex(max_nodes=1)),
-            PromptOrder(),
-            write=write,
-            stop_s=10,
-            **limits,
-        )
+        limits = {name: options.pop(name) for name in ("write_max", "capacity_bytes", "quotas") if name in options}
+        writes = tier_placement(self.store).writes_to(tier, write, **limits)
+        self.demotion = Demotion(self.store, arena, tier, writes, stop_s=10, **options)
 
     def register(self, layout: Layout) -> bool:
         return True

@@ -9,12 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from p2pkv.agent.placement.reuse_history import ReuseHistory
 from p2pkv.agent.tiers import promotion
 from p2pkv.agent.tiers.demotion import Demotion
 from p2pkv.agent.tiers.promotion import TierTransport
-from p2pkv.index.prefix import PrefixIndex
-from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.arena import Arena
 from p2pkv.store.disk_reader import DiskReader
 from p2pkv.store.disks import Disks
@@ -23,6 +20,7 @@ from p2pkv.transport.base import CancelToken, PullRequest
 from p2pkv.transport.io_workers import IoWorkers
 from p2pkv.types import Status
 from tests.cluster.agents import until
+from tests.unit.agent.cache.parts import tier_placement
 from tests.unit.agent.tiers.sizes import LAYOUT, MIB, SIZE
 from tests.unit.store.disk_blocks import put
 from tests.unit.store.kept_memory import Kept
@@ -106,9 +104,7 @@ async def test_corrupt_adopted_block_is_not_demoted(tmp_path: Path) -> None:
             kept.store,
             kept.arena,
             disk,
-            ReuseHistory(PrefixIndex(max_nodes=1)),
-            PromptOrder(),
-            write="through",
+            tier_placement(kept.store).writes_to(disk, "through"),
             stop_s=0,
         )
         demotion.stored(good.namespace, keys := [good.key, bad.key])
@@ -124,9 +120,7 @@ async def test_rejected_layout_counts_as_missed_and_is_logged_once(
     namespace = store.register(LAYOUT.replace(block_bytes=6 * MIB))
     store.commit_range(store.reserve_range(namespace, KEYS, 0.0)[0], bytes(16 * len(KEYS)), 0.0)
     with closing(Disks([str(tmp_path)], 4 * MIB)) as disk:
-        demotion = Demotion(
-            store, arena, disk, ReuseHistory(PrefixIndex(max_nodes=1)), PromptOrder(), write="through", stop_s=0
-        )
+        demotion = Demotion(store, arena, disk, tier_placement(store).writes_to(disk, "through"), stop_s=0)
         demotion.stored(namespace, KEYS)
         await until(lambda: not demotion.waiting)
         await demotion.stop()

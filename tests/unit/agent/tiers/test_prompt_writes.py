@@ -9,17 +9,16 @@ import pytest
 
 from p2pkv.agent.placement.arena_pressure import ArenaPressure
 from p2pkv.agent.placement.copies import Reason
-from p2pkv.agent.placement.reuse_history import ReuseHistory
 from p2pkv.agent.placement.write_budget import DAY_S
 from p2pkv.agent.tiers.demotion import Demotion, Writers
 from p2pkv.index.chain import Chain
 from p2pkv.index.prefix import PrefixIndex
-from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.arena import Arena
 from p2pkv.store.disks import Disks
 from p2pkv.store.dram import DramStore
 from p2pkv.store.quotas import Quotas
 from p2pkv.types import Tier
+from tests.unit.agent.cache.parts import tier_placement
 from tests.unit.engine_shapes import BASE, SHAPES, blocks_of, hashes_of, hit_tokens
 
 TOKENS = 768
@@ -41,7 +40,7 @@ class SteppedThread(Executor):
 class Node:
     """Memory for ten prompts, and a disk that writes a given number of blocks at a time."""
 
-    def __init__(self, path, layouts, **options):
+    def __init__(self, path, layouts, write="all", **options):
         self.layouts = layouts
         self.prompt_blocks = len(blocks_of(layouts, "", TOKENS))
         self.store = DramStore(10 * self.prompt_blocks * BLOCK, extent_bytes=4 * BLOCK)
@@ -49,12 +48,15 @@ class Node:
             self.store.register(layout)
         self.disk = Disks([str(path)], 384 << 20, None)
         self.index = PrefixIndex(max_nodes=2)
-        self.history = ReuseHistory(self.index)
-        self.order = PromptOrder()
         self.now = 0.0
-        options = {"write": "all", "stop_s": 60, "writers": Writers(1, lambda size: 1)} | options
+        placement = tier_placement(self.store, self.index, lambda: self.now)
+        self.history = placement.history
+        self.order = placement.prompts
+        limits = {name: options.pop(name) for name in ("write_max", "capacity_bytes", "quotas") if name in options}
+        writes = placement.writes_to(self.disk, write, **limits)
+        options = {"stop_s": 60, "writers": Writers(1, lambda size: 1)} | options
         self.demotion = Demotion(
-            self.store, Arena.create(8 << 20), self.disk, self.history, self.order, clock=lambda: self.now, **options
+            self.store, Arena.create(8 << 20), self.disk, writes, clock=lambda: self.now, **options
         )
         self.thread = self.demotion._threads = SteppedThread()
 

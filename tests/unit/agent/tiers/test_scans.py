@@ -5,6 +5,7 @@ import contextlib
 
 import pytest
 
+from p2pkv.agent.placement.disk_share import returned_share_max
 from p2pkv.agent.tiers import disk, tier_order
 from p2pkv.client import AgentClient
 from p2pkv.config.settings import Disk, Store
@@ -237,4 +238,4 @@ async def test_an_evicted_block_shrinks_the_share_only_if_it_is_missed(start_eng
 
 @pytest.mark.parametrize(("arenas", "share"), [(0.2, 0.0), (0.5, 0.5), (1, 0.75), (2, 0.5), (4, 0.75), (30, 0.75)])
 def test_new_blocks_keep_room_until_they_leave_the_arena(arenas, share):
-    assert disk.returned_share_max(int(arenas * 1000), 1000) == share
+    assert returned_share_max(int(arenas * 1000), 1000) == share

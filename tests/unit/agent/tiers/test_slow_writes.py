@@ -64,7 +64,7 @@ async def test_block_that_is_evicted_right_after_its_write_is_found(owner, publi
     tiers.store.delete_range(chain.namespace, chain.hashes)
     if published:
         tiers.blocks.publish()
-    assert not tiers.reuse.evicted.among(chain.keys)
+    assert not tiers.placement.history.evicted.among(chain.keys)
     assert list(await owner.plane.transfers.stager.stage(chain, PATIENCE_S)) == [Status.OK]
 
 
