@@ -34,8 +34,7 @@ from p2pkv.agent.misses.counter import MissCounter
 from p2pkv.agent.misses.lookups import UnreportedLookups
 from p2pkv.agent.ops.trace_recorder import Recordings
 from p2pkv.agent.peers.bundle import Transfers
-from p2pkv.agent.placement.bundle import Placement
-from p2pkv.agent.placement.shortage import Totals
+from p2pkv.agent.placement import Placement, Totals
 from p2pkv.agent.pool.bundle import join_pool, pool_bytes_per_s, report_peer, takes_part
 from p2pkv.agent.prefetch.hot_keys import HotKeysServer
 from p2pkv.agent.prefetch.prefetcher import Prefetcher

@@ -15,7 +15,7 @@ from p2pkv.agent.hbm.tier import HbmTier
 from p2pkv.agent.kv_events.service import KvEvents
 from p2pkv.agent.misses.counter import MissCounter
 from p2pkv.agent.peers.bundle import Transfers
-from p2pkv.agent.placement.bundle import Placement
+from p2pkv.agent.placement import Placement
 from p2pkv.agent.pool.member import PoolMember
 from p2pkv.agent.prefetch.hot_keys import HotKeysServer
 from p2pkv.agent.prefetch.prefetcher import Prefetcher

@@ -13,7 +13,7 @@ from typing import Final
 from p2pkv.agent.deletions.absent_keys import AbsentKeys, is_overwritable
 from p2pkv.agent.deletions.late_holders import LateHolders
 from p2pkv.agent.deletions.replica import APPEND_S, Deletions
-from p2pkv.agent.placement.late_pages import LatePages
+from p2pkv.agent.placement import LatePages
 from p2pkv.agent.tiers.announcer import Announcer
 from p2pkv.agent.tiers.holders import KnownHolders
 from p2pkv.agent.tiers.local_blocks import LocalBlocks

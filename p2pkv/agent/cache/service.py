@@ -14,7 +14,7 @@ from typing import Final
 from p2pkv.agent.cache.capacity_wait import CapacityWait
 from p2pkv.agent.cache.spans import CacheSpans
 from p2pkv.agent.cache.stats import CacheStats
-from p2pkv.agent.placement.prompt_heads import PromptHeads
+from p2pkv.agent.placement import PromptHeads
 from p2pkv.agent.pool.borrow import Borrower
 from p2pkv.agent.pool.forward import Forwarder
 from p2pkv.agent.state import NodeState

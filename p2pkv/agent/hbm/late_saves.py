@@ -17,8 +17,7 @@ from typing import Final
 from p2pkv.agent.cache.service import CacheService
 from p2pkv.agent.hbm.pools import Pool, Pools
 from p2pkv.agent.hbm.save_queue import DroppedSaves, SaveQueue
-from p2pkv.agent.placement.bundle import Placement
-from p2pkv.agent.placement.late_saves import Lost
+from p2pkv.agent.placement import Lost, Placement
 from p2pkv.agent.pool.claims import Claims
 from p2pkv.agent.tiers.lower_tiers import LowerTiers
 from p2pkv.errors import DeadlineExceeded, InvalidArgument

@@ -19,7 +19,7 @@ from typing import Final
 from p2pkv.agent.cache.service import CacheService
 from p2pkv.agent.hbm.pools import Pool, Pools
 from p2pkv.agent.peers.staging import Stager
-from p2pkv.agent.placement.late_pages import LatePages
+from p2pkv.agent.placement import LatePages
 from p2pkv.gossip.limited_log import LimitedLog
 from p2pkv.index.chain import Chain
 from p2pkv.index.key_map import RecentKeys

@@ -24,8 +24,7 @@ from p2pkv.agent.hbm.saves import PagesTransport
 from p2pkv.agent.hbm.shared_leases import LeaseRequest, RankLeases, SharedLeases
 from p2pkv.agent.hbm.workers import WorkerConnection
 from p2pkv.agent.peers.bundle import Transfers
-from p2pkv.agent.placement.bundle import Placement
-from p2pkv.agent.placement.late_saves import Lost
+from p2pkv.agent.placement import Lost, Placement
 from p2pkv.agent.pool.claims import Claims
 from p2pkv.agent.tiers.lower_tiers import LowerTiers
 from p2pkv.errors import Busy, InvalidArgument

@@ -12,7 +12,7 @@ from p2pkv.agent.peers.probes import SourceMonitor
 from p2pkv.agent.peers.pull_stats import PullStats
 from p2pkv.agent.peers.staging import Stager
 from p2pkv.agent.peers.transports import Transports
-from p2pkv.agent.placement.admission import Admission
+from p2pkv.agent.placement import Admission
 from p2pkv.agent.tiers.bundle import Tiers
 from p2pkv.agent.tiers.disk import FEATURE as DISK
 from p2pkv.agent.tiers.intake import Intake

@@ -10,9 +10,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from p2pkv.agent.placement.bundle import Placement, PoolPlacement
-from p2pkv.agent.placement.copies import Reason
-from p2pkv.agent.placement.homes import Borrow
+from p2pkv.agent.placement import Borrow, Placement, PoolPlacement, Reason
 from p2pkv.agent.pool.claims import Claims
 from p2pkv.agent.pool.moves import Mover, PoolStats
 from p2pkv.agent.pool.peers import Peers

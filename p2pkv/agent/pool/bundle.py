@@ -9,7 +9,7 @@ from typing import Any
 from p2pkv.agent.kept.adoption import ADOPTED_FEATURE as ADOPTED
 from p2pkv.agent.kept.adoption import FEATURE as KEEPER
 from p2pkv.agent.peers.bundle import Transfers
-from p2pkv.agent.placement.bundle import Placement
+from p2pkv.agent.placement import Placement
 from p2pkv.agent.pool.link_share import LinkShare
 from p2pkv.agent.pool.member import Handler, PoolMember
 from p2pkv.agent.pool.peers import NetworkPeers

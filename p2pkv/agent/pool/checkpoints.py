@@ -13,8 +13,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
-from p2pkv.agent.placement.bundle import Placement, PoolPlacement
-from p2pkv.agent.placement.copies import Reason
+from p2pkv.agent.placement import Placement, PoolPlacement, Reason
 from p2pkv.agent.pool.borrow import Spawn
 from p2pkv.agent.pool.home import Home
 from p2pkv.agent.pool.moves import Mover, PoolStats

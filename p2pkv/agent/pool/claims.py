@@ -11,7 +11,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from p2pkv.agent.placement.bundle import Placement, PoolPlacement
+from p2pkv.agent.placement import Placement, PoolPlacement
 from p2pkv.agent.pool.moves import PoolStats
 from p2pkv.agent.pool.peers import Peers
 from p2pkv.errors import P2PKVError

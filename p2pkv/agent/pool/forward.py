@@ -8,9 +8,7 @@ from collections.abc import Sequence
 from itertools import compress
 from typing import Final
 
-from p2pkv.agent.placement.bundle import Placement, PoolPlacement
-from p2pkv.agent.placement.copies import Reason
-from p2pkv.agent.placement.forwarding import Outgoing
+from p2pkv.agent.placement import Outgoing, Placement, PoolPlacement, Reason
 from p2pkv.agent.pool.borrow import Borrower, Spawn
 from p2pkv.agent.pool.checkpoints import Checkpoints
 from p2pkv.agent.pool.losses import Losses

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from itertools import compress
 
-from p2pkv.agent.placement.admission import Arrival
-from p2pkv.agent.placement.bundle import Placement, PoolPlacement
+from p2pkv.agent.placement import Arrival, Placement, PoolPlacement
 from p2pkv.agent.pool.link_share import LinkShare
 from p2pkv.agent.pool.peers import PULL_TIMEOUT_S, Peers
 from p2pkv.agent.pool.reuse import ReuseMarks

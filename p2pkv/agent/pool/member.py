@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import msgspec
 
-from p2pkv.agent.placement.bundle import Placement
+from p2pkv.agent.placement import Placement
 from p2pkv.agent.pool.borrow import Borrower
 from p2pkv.agent.pool.checkpoints import Checkpoints
 from p2pkv.agent.pool.claims import Claims

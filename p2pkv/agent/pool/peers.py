@@ -12,8 +12,7 @@ from typing import Final, Protocol
 import msgspec
 
 from p2pkv.agent.misses.checkpoints import has_departed
-from p2pkv.agent.placement.facts import PeerFacts
-from p2pkv.agent.placement.load_protection import Protection
+from p2pkv.agent.placement import PeerFacts, Protection
 from p2pkv.agent.pool.link_share import QUEUE_S, TURN_S
 from p2pkv.agent.tiers.announcer import SELF_SLOT
 from p2pkv.agent.tiers.disk import FEATURE as DISK

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 
-from p2pkv.agent.placement.bundle import TierPlacement
+from p2pkv.agent.placement import TierPlacement
 from p2pkv.agent.tiers.lower_tiers import LowerTiers
 from p2pkv.index.chain import Chain
 from p2pkv.index.hashing import index_keys

@@ -18,7 +18,7 @@ from typing import Final
 
 import msgspec
 
-from p2pkv.agent.placement.late_pages import LatePages
+from p2pkv.agent.placement import LatePages
 from p2pkv.errors import Busy, InvalidArgument, P2PKVError, RemoteProtocolError
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.index.prompt_order import PromptOrder

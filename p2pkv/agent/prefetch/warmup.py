@@ -12,7 +12,7 @@ from operator import eq
 from typing import Final
 
 from p2pkv.agent.cache.service import CacheService
-from p2pkv.agent.placement.admission import Arrival
+from p2pkv.agent.placement import Arrival
 from p2pkv.agent.prefetch.hot_keys import HotKeysClient
 from p2pkv.agent.prefetch.prefetcher import Prefetcher
 from p2pkv.agent.prefetch.warm_plan import plan_warm_up

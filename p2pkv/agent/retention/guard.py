@@ -17,7 +17,7 @@ from itertools import compress, filterfalse, islice
 from operator import not_
 from typing import Final
 
-from p2pkv.agent.placement.admission import RETAINED_QUOTA_SHARE, Arrival
+from p2pkv.agent.placement import RETAINED_QUOTA_SHARE, Arrival
 from p2pkv.agent.tiers.bundle import Tiers
 from p2pkv.agent.tiers.intake import Intake
 from p2pkv.config import Config, parse_size

@@ -13,7 +13,7 @@ from pathlib import Path
 from p2pkv._native import PageTable
 from p2pkv.agent.kept.adoption import Adoption
 from p2pkv.agent.kept.prompts import FILES, KeptPromptOrder, Range
-from p2pkv.agent.placement.bundle import TierPlacement
+from p2pkv.agent.placement import TierPlacement
 from p2pkv.agent.tiers.announcer import SELF_SLOT, Announcer, OnPublished
 from p2pkv.agent.tiers.disk import DiskTier
 from p2pkv.agent.tiers.holders import KnownHolders

@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final, NamedTuple
 
-from p2pkv.agent.placement.bundle import TierWrites
+from p2pkv.agent.placement import TierWrites
 from p2pkv.agent.tiers.arrivals import Arrivals
 from p2pkv.agent.tiers.promotion import shutdown_pool
 from p2pkv.agent.tiers.tier_order import TierOrder

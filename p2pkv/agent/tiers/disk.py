@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from p2pkv.agent.placement.bundle import TierPlacement
+from p2pkv.agent.placement import TierPlacement
 from p2pkv.agent.tiers.demotion import Demotion
 from p2pkv.agent.tiers.disk_index import STEP_BLOCKS, DiskIndex
 from p2pkv.agent.tiers.promotion import CALL_THREADS, TierTransport, shutdown_pool

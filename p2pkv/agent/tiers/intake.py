@@ -8,7 +8,7 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
-from p2pkv.agent.placement.admission import Admission, Admitted
+from p2pkv.agent.placement import Admission, Admitted
 from p2pkv.fetch.plan import Source
 from p2pkv.store.dram import DramStore
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Collection, Sequence
 
-from p2pkv.agent.placement.bundle import TierPlacement
+from p2pkv.agent.placement import TierPlacement
 from p2pkv.agent.tiers.announcer import Announcer
 from p2pkv.agent.tiers.arena_sample import ArenaSample
 from p2pkv.agent.tiers.layouts import Layouts

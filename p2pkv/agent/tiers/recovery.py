@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Coroutine
 from typing import Final
 
-from p2pkv.agent.placement.bundle import TierPlacement
+from p2pkv.agent.placement import TierPlacement
 from p2pkv.agent.tiers.disk import DiskTier
 from p2pkv.agent.tiers.local_blocks import LocalBlocks
 from p2pkv.errors import P2PKVError

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from p2pkv._native import Store
-from p2pkv.agent.placement.bundle import Placement
+from p2pkv.agent.placement import Placement
 from p2pkv.agent.tiers.local_blocks import LocalBlocks
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.gossip.tasks import log_failure

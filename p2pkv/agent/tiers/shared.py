@@ -22,7 +22,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from p2pkv.agent.placement.bundle import TierPlacement
+from p2pkv.agent.placement import TierPlacement
 from p2pkv.agent.tiers.demotion import Demotion, Writers
 from p2pkv.agent.tiers.promotion import CALL_THREADS, SHUTDOWN_TIMEOUT_S, TierTransport
 from p2pkv.agent.tiers.shared_allowance import AllowanceRequests

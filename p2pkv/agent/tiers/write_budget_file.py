@@ -12,7 +12,7 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
-from p2pkv.agent.placement.write_budget import DayUse, WriteBudget
+from p2pkv.agent.placement import DayUse, WriteBudget
 from p2pkv.atomic_files import replace_file
 from p2pkv.clock import Moment
 from p2pkv.file_threads import FileWriter

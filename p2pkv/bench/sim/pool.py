@@ -20,8 +20,7 @@ from p2pkv._native import PageTable
 from p2pkv.agent.misses.checkpoints import has_departed
 from p2pkv.agent.misses.counter import HISTORY_RECORDS
 from p2pkv.agent.peers.link_reads import Traffic
-from p2pkv.agent.placement.bundle import Placement, TierPlacement
-from p2pkv.agent.placement.load_protection import Protection
+from p2pkv.agent.placement import Placement, Protection, TierPlacement
 from p2pkv.agent.pool.link_share import LinkShare
 from p2pkv.agent.pool.member import PoolMember
 from p2pkv.agent.pool.moves import BATCH_BYTES
