@@ -62,10 +62,6 @@ class JoinFailure(enum.Enum):
         "Check that this is an agent's peer port, and that both nodes or neither use TLS (peer.tls_*), with one CA.",
     )
     KEY = "the seed rejected this node's cell key", "Give both nodes the same key file (peer.keys)."
-    KEY_OR_DATAGRAMS = (
-        "either the seed rejected this node's cell key, or UDP is blocked",
-        "Give both nodes the same key file (peer.keys), and allow UDP port {port} in both directions.",
-    )
     CELL = "the seed belongs to a different cell", "Set peer.cell to the same name on both nodes."
     DATAGRAMS = (
         "the seed responds over TCP, but UDP datagrams are being dropped",
@@ -197,8 +193,6 @@ async def probe_seed(handshake: Handshake, address: str, met: Callable[[NodeId],
         code, fields = error.context.get("code"), cast(list[str], error.context.get("fields") or [])
         if code == DATAGRAMS and fields and met(NodeId(int(fields[0], 16))):
             return None
-        if code == "key" and not fields:
-            return JoinFailure.KEY_OR_DATAGRAMS  # earlier releases use one code for both causes
         return _BY_CODE.get(str(code), JoinFailure.STRANGER)
     except TimeoutError:
         return JoinFailure.MUTE

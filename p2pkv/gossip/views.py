@@ -53,7 +53,7 @@ class PeerView:
 
 
 def layouts_in_use(card: NodeMetadata) -> Sequence[Layout]:
-    """Return a node's layouts that running engines use. For an agent of 1.0.0, return all of them."""
+    """Return a node's layouts that running engines use."""
     idle = set(card.idle_namespaces or ())
     return [each for each in card.layouts if namespace_of(each) not in idle] if idle else card.layouts
 

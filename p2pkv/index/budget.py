@@ -64,7 +64,7 @@ EXACT: Final = Sampling()
 class PeerUsage(NamedTuple):
     """A peer's part in the budget: its entries in the local index, its room, and whether it samples.
 
-    ``room`` is 0 for agents of 1.0.0, which have no budget and cannot sample.
+    ``room`` is 0 until the peer's metadata has arrived.
     """
 
     entries: int
@@ -82,17 +82,15 @@ def room(budget_bytes: int, own_entries: int) -> int:
 def fair_share(own_room: int, peers: Sequence[PeerUsage]) -> int:
     """Return the number of entries that this node may announce: its max-min fair share of the cell's smallest room.
 
-    Peers that need less than an equal share leave the rest to the others. Peers that cannot sample keep what they use,
-    but leave the others at least a quarter of an equal share.
+    Peers that need less than an equal share leave the rest to the others.
     """
-    smallest = min([own_room, *(peer.room for peer in peers if peer.room)])
-    left = smallest - sum(peer.entries for peer in peers if not peer.room)
+    left = min([own_room, *(peer.room for peer in peers if peer.room)])
     nodes = 1 + sum(peer.room > 0 for peer in peers)
     for entries in sorted(peer.entries for peer in peers if peer.room and not peer.samples):
         if entries * nodes > left:
             break
         left, nodes = left - entries, nodes - 1
-    return min(SHARE_MAX, max(SHARE_MIN, left // nodes, smallest // (4 * (len(peers) + 1))))
+    return min(SHARE_MAX, max(SHARE_MIN, left // nodes))
 
 
 def choose_sampling(by_tier: Sequence[float], share: int) -> Sampling:

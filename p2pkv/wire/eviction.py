@@ -67,7 +67,7 @@ class Evict(msgspec.Struct, frozen=True, array_like=True):
     user: Name
     asked: Annotated[list[U64], Meta(max_length=NODES_MAX)] = []  # in the last step: the nodes that were asked
     absent: Annotated[list[U64], Meta(max_length=NODES_MAX)] = []  # and those whose absence the sender knows of
-    logged: bool = False  # whether the sender adds the eviction to the deletion log; 1.2.0 does not
+    logged: bool = False  # whether the sender adds the eviction to the deletion log
     # The only namespaces that may be evicted from shared storage, or None if the selection alone decides.
     cell_caches: Annotated[list[U64], Meta(max_length=CELL_CACHES_MAX)] | None = None
 

@@ -216,16 +216,13 @@ class Pin(msgspec.Struct, frozen=True, array_like=True):
 
     If ``serve`` is true, the owner's NIXL worker process keeps polling while the blocks are pinned. Without RDMA
     hardware, NIXL reads make progress only while the owner polls.
-
-    ``packed`` must be true, or an agent of 1.2.0 responds without offsets. A peer without the ``packed-reads`` feature
-    is read over TCP.
     """
 
     namespace: U64
     hashes: Hashes
     ttl_ms: U32
     serve: bool = False
-    packed: bool = False
+    packed: bool = False  # unused; keeps its position in the wire format
 
 
 class Pinned(msgspec.Struct, frozen=True, array_like=True):
@@ -339,15 +336,12 @@ class Replicate(msgspec.Struct, frozen=True, array_like=True):
     """A request that the receiving node fetch KV blocks in the background from any node that holds them. The response
     is REPLICATED.
 
-    If ``leaving`` is true, the sender is about to shut down and holds the only copies. The receiver may then evict its
-    least recently used blocks to make space. Sent only to nodes that advertise the ``hot`` feature.
-
-    Without ``leaving``, which only agents up to 1.1.0 set, the receiver fetches only what fits into its free memory.
+    The receiver fetches only what fits into its free memory. Sent only to nodes that advertise the ``hot`` feature.
     """
 
     namespace: U64
     hashes: Annotated[list[BlockHash], Meta(min_length=1, max_length=HOT_MAX)]
-    leaving: bool = False
+    leaving: bool = False  # unused; keeps its position in the wire format
 
 
 class Replicated(msgspec.Struct, frozen=True, array_like=True):

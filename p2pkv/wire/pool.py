@@ -43,7 +43,7 @@ class AskPrice(msgspec.Struct, frozen=True, array_like=True):
     """Request for the value of the blocks that the receiver would evict for ``blocks`` more. See PRICE."""
 
     namespace: U64
-    with_observations: bool = False  # read only by 1.2.0
+    with_observations: bool = False  # unused
     blocks: Annotated[int, Meta(ge=0, le=KEYS_MAX)] = 0
 
 
@@ -51,8 +51,8 @@ class Price(msgspec.Struct, frozen=True, array_like=True):
     """Response to ASK_PRICE. The value is 0 if the responder has free memory."""
 
     value: Amount
-    lead: Annotated[float, Meta(ge=-1e15, le=1e15)] = 0.0  # read only by 1.2.0
-    observations: Annotated[bytes, Meta(max_length=12 << 14)] = b""  # read only by 1.2.0
+    lead: Annotated[float, Meta(ge=-1e15, le=1e15)] = 0.0  # unused
+    observations: Annotated[bytes, Meta(max_length=12 << 14)] = b""  # unused
     is_reading: bool = False  # engines' reads need the responder's link
 
 
@@ -75,7 +75,7 @@ class Collect(msgspec.Struct, frozen=True, array_like=True):
     """Request to pull blocks from the sender, after the receiver has accepted their prompt in KEPT or OFFERED.
 
     ``reused`` is empty, or has a byte per block that is 1 if the block is due to be written to a lower tier. With
-    ``yields``, the receiver first waits for its link. Agents up to 1.3.0 ignore that.
+    ``yields``, the receiver first waits for its link.
     """
 
     namespace: U64

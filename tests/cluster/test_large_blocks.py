@@ -54,22 +54,6 @@ def test_large_block_is_read_from_lower_tier_after_restart(
     assert agent.metric(f"p2pkv_{tier}_read_blocks_total") == 1
 
 
-def test_peer_with_128_mib_limit_still_shares_small_blocks(cluster: Cluster, block: bytes) -> None:
-    """Simulate a p2pkv 1.0.0 agent in a mixed-version cell."""
-    lowered = "import sys, p2pkv.types as t; t.BLOCK_BYTES_MAX = 128 << 20; from p2pkv.cli import main"
-    (new,) = cluster.start(capacity="512MiB")
-    (old,) = cluster.start(seeds=(new.address,), program=["-c", f"{lowered}; main(['agent', *sys.argv[1:]])"])
-    assert new.open(LAYOUT).put([KEY], [block], deadline_ms=60_000) == [True]
-    small = make_layout(4096)
-    assert new.open(small).put([KEY], [block[:4096]]) == [True]
-    with pytest.raises(InvalidArgument, match="block_bytes"):
-        old.open(LAYOUT)
-    cache, buffer = old.open(small), bytearray(4096)
-    eventually(lambda: cache.get_into([KEY], [buffer]) == [True])
-    assert buffer == block[:4096]
-    assert "Traceback" not in old.log()
-
-
 def test_block_above_the_limit_or_half_of_the_arena_is_rejected(cluster: Cluster) -> None:
     (agent,) = cluster.start(capacity="256MiB")
     with pytest.raises(P2PKVError, match="larger arena"):

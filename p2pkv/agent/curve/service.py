@@ -51,12 +51,6 @@ ADVERTISED_CHANGE: Final = 0.02
 """Interval and minimum relative change for advertising the added GPU pages, because each update reaches every node."""
 
 
-def _preference(response: Simulated) -> tuple[bool, float]:
-    """Rank a simulation by its age, but first by whether it counts GPU pages, which those of 1.3.0 do not."""
-    counts_hbm = response.curve is not None and response.curve.added_hbm_bytes > 0
-    return counts_hbm, response.age_s
-
-
 def _window_bytes(layout: Layout, prompt_tokens: int) -> int:
     """Return the size of a windowed group's blocks at the last block boundary of a prompt."""
     end = prompt_tokens - prompt_tokens % layout.block_tokens
@@ -246,7 +240,7 @@ class CurveService:
 
     def _on_responses(self, batch: Simulate, responses: Sequence[Simulated]) -> None:
         if responses:
-            self._curve = max(responses, key=_preference).curve
+            self._curve = max(responses, key=lambda response: response.age_s).curve
             self._received_at = time.monotonic()
         if not batch.lookups:
             return

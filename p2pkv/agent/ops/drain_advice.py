@@ -10,7 +10,7 @@ from p2pkv.errors import DeadlineExceeded, LayoutMismatch, P2PKVError, PeerUnava
 class Obstacle(enum.StrEnum):
     """A reason for which blocks were not handed over. The value is the advice."""
 
-    NO_PEER = "No peer of version 1.2.0 or later is reachable. Start one, or see why with p2pkv status."
+    NO_PEER = "No peer is reachable. Start one, or see why with p2pkv status."
     SILENT = "A peer did not respond. Check it with p2pkv doctor --cluster."
     DRAINING = "A peer is draining or stopping too. Wait until it is back, or undo its drain."
     TENANT = "A peer does not serve the blocks' tenant. Start an engine of the tenant there, or set its engine.tenants."

@@ -37,7 +37,6 @@ from p2pkv.transport.nixl.worker import INSTALL_HINT, PACKAGES
 from p2pkv.transport.rails import drivers
 from p2pkv.transport.tcp.transport import TcpTransport
 from p2pkv.types import Tier
-from p2pkv.wire.fields import PACKED_READS
 from p2pkv.wire.pages import Fabric
 from p2pkv.wire.peer import Hello
 
@@ -221,7 +220,7 @@ class Transports:
         if card is None or not (fabric.nixl or fabric.with_own_rdma) or self._nixl.avoids(node):
             return False
         nixl_over_tcp = "nixl" in card.transports and "rdma" not in card.transports
-        return PACKED_READS in card.features and (self._settings.kind == "nixl" or not nixl_over_tcp)
+        return self._settings.kind == "nixl" or not nixl_over_tcp
 
     async def start(self) -> None:
         """Start the TCP transport, and also the NIXL transport if it is enabled and the host supports it.
@@ -310,7 +309,7 @@ class Transports:
         if self.nixl is None or not self.nixl.ready or self.nixl.avoids(node):
             return self.tcp
         card = self._network.card_of(node)
-        if card is None or "nixl" not in card.transports or PACKED_READS not in card.features:
+        if card is None or "nixl" not in card.transports:
             return self.tcp
         return self.nixl if self._settings.kind == "nixl" or "rdma" in card.transports else self.tcp
 

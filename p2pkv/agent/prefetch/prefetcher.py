@@ -157,8 +157,8 @@ class Prefetcher:
         peer = self._network.peer(node)
         if node == self._service.node:
             return 0, 0, "this node itself"
-        if peer is None or HAND_OVER not in peer.card.features:  # older agents accept the blocks of any tenant
-            return 0, 0, "unknown node, or not an agent of version 1.2.0 or later"
+        if peer is None or HAND_OVER not in peer.card.features:
+            return 0, 0, "unknown node, or not an agent"
         here = begun = 0
         try:
             for first in range(0, len(keys), HOT_MAX):
@@ -176,7 +176,7 @@ class Prefetcher:
 
     def _on_replicate(self, sender: PeerLink, proposal: Replicate) -> Replicated:
         try:
-            admitted = self._admit(int(sender.node_id), proposal)
+            admitted = self._admit(proposal)
         except P2PKVError:
             self.stats.replicate_refused += len(proposal.hashes)
             raise
@@ -186,7 +186,7 @@ class Prefetcher:
             self._replicating.start(self._pull_proposed(admitted), "p2pkv-replicate")
         return Replicated(admitted.present, len(admitted.hashes))
 
-    def _admit(self, node: int, proposal: Replicate) -> Admitted:
+    def _admit(self, proposal: Replicate) -> Admitted:
         namespace, store = proposal.namespace, self._service.store
         if self._replicating.full and 0 in store.present(namespace, proposal.hashes):
             raise Busy("this node is busy with earlier replication requests")
@@ -195,8 +195,6 @@ class Prefetcher:
         )
         if layout is None:
             raise Busy("cannot replicate: no known node advertises the layout of these blocks")
-        if proposal.leaving:  # the drain of an agent up to 1.1.0
-            return self._admission.admit_hand_over(node, layout, proposal.hashes, time.monotonic())
         return self._admission.admit(layout, proposal.hashes, Arrival.SPECULATIVE)
 
     async def _pull_proposed(self, admitted: Admitted) -> None:

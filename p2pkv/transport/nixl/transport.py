@@ -316,7 +316,7 @@ class NixlTransport:
         for the peer's response after the pull has timed out, so that a lease granted late can still be released.
         """
         link = await self._network.reach(request.node, request.deadline_s)
-        pin = Pin(request.namespace, list(request.hashes), int(self._lease_ttl_s * 1000), serve=True, packed=True)
+        pin = Pin(request.namespace, list(request.hashes), int(self._lease_ttl_s * 1000), serve=True)
         for _ in range(2):
             owner = self._owners.get(request.node) or await self._connect(request.node, link)
             asked_at = time.monotonic()

@@ -12,7 +12,7 @@ from p2pkv.config import Disk
 from p2pkv.errors import Busy
 from p2pkv.index.hashing import index_keys
 from p2pkv.wire.engine import Warm
-from p2pkv.wire.peer import Prepare, Prepared, Replicate, Replicated
+from p2pkv.wire.peer import Prepare, Prepared
 from p2pkv.wire.pool import Collect, Collected, Offer, Offered
 from p2pkv.wire.prefetch import BlocksPrefetched, PrefetchBlocks
 from p2pkv.wire.retention import Grant, Granted
@@ -36,12 +36,6 @@ async def retention(sender: Node, receiver: Node, keys: list[bytes]) -> None:
 
 async def drain(sender: Node, receiver: Node, keys: list[bytes]) -> None:
     await sender.drain()
-
-
-async def drain_of_1_1(sender: Node, receiver: Node, keys: list[bytes]) -> None:
-    for part in filter(None, (keys[:256], keys[256:])):
-        await sender.network.call(receiver.node, Replicate(BLUE.namespace, part, True), Replicated, PATIENCE_S)
-    await until(lambda: not receiver.plane.prefetcher._replicating)
 
 
 async def replicate(sender: Node, receiver: Node, keys: list[bytes]) -> None:
@@ -69,7 +63,7 @@ async def move(mover: Mover, sender: Node, receiver: Node, count: int) -> int:
 
 
 @pytest.mark.parametrize("check", ["none", "tenant by setting", "tenant by use", "quota", "draining", "room"])
-@pytest.mark.parametrize("mover", [pool, retention, drain, drain_of_1_1, replicate, warm_up, router_prefetch])
+@pytest.mark.parametrize("mover", [pool, retention, drain, replicate, warm_up, router_prefetch])
 async def test_mover_obeys_check(start: Start, mover: Mover, check: str) -> None:
     sender = await start()
     match check:
@@ -91,7 +85,7 @@ async def test_mover_obeys_check(start: Start, mover: Mover, check: str) -> None
             assert await move(mover, sender, receiver, 32) == 0
         case "room":
             await (receiver := await start()).put(ARENA_BLOCKS)
-            may_evict = mover in (drain, drain_of_1_1, router_prefetch)
+            may_evict = mover in (drain, router_prefetch)
             assert await move(mover, sender, receiver, ARENA_BLOCKS) == (ARENA_BLOCKS // 4 if may_evict else 0)
 
 

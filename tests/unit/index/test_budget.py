@@ -59,11 +59,6 @@ def test_smallest_room_applies() -> None:
     assert fair_share(10_000, [PeerUsage(0, 2_000, samples=False)]) == 2_000
 
 
-def test_released_agents_keep_their_entries_but_cannot_hide_others() -> None:
-    assert fair_share(10_000, [PeerUsage(7_000, 0, samples=False)]) == 3_000
-    assert fair_share(10_000, [PeerUsage(70_000, 0, samples=False)]) == 1_250
-
-
 def test_share_stays_within_its_limits() -> None:
     assert fair_share(1 << 40, []) == SHARE_MAX
     assert fair_share(10, [PeerUsage(5, 10, samples=True)] * 100) == SHARE_MIN

@@ -13,7 +13,7 @@ from p2pkv.agent.curve.members import CellSize
 from p2pkv.client import AgentClient
 from p2pkv.index.chain import Chain
 from p2pkv.wire.causes import Cause
-from p2pkv.wire.curve import CapacityCurve, CurvePoint, Simulate, Simulated
+from p2pkv.wire.curve import CapacityCurve, Simulate
 from p2pkv.wire.peer import OBSERVER, PeerError
 from tests.cluster.agents import until
 from tests.unit.agent.nodes import ARENA_BLOCKS, BLOCK, BLUE, PATIENCE_S, Node, Start
@@ -96,16 +96,6 @@ async def test_small_or_frequent_changes_of_gpu_pages_are_not_gossiped(start: St
     assert advertised(2000, 1) == 1000
     assert advertised(1010, service.ADVERTISE_TICKS) == 1000
     assert advertised(0, 1) == 0
-
-
-async def test_simulation_with_gpu_pages_is_preferred_to_an_older_one_without(start: Start) -> None:
-    old, new = await cell(start, 2)
-    arenas_only = CapacityCurve([CurvePoint(None, None, 0.5, True)], 2 * ARENA, 2, 0, 1, 1, 1, False)
-    old.network.on(Simulate, lambda *_: Simulated(True, 1e6, arenas_only))
-    await look_up(new, prompt(30))
-    await curve_with(new, 0.5)
-    new.plane.curve._added_hbm_bytes = lambda: ARENA
-    assert (await curve_with(new, 0)).added_hbm_bytes == ARENA
 
 
 async def test_history_survives_the_loss_of_a_simulating_node(start: Start) -> None:

@@ -18,7 +18,7 @@ from p2pkv.agent.retention import service
 from p2pkv.cli.ops.status import drain_progress, left_behind
 from p2pkv.config import Disk
 from p2pkv.errors import DeadlineExceeded, LayoutMismatch, OutOfSpace
-from p2pkv.wire.hand_over import FEATURE, HandedOver, HandOver
+from p2pkv.wire.hand_over import HandedOver, HandOver
 from p2pkv.wire.retention import Grant, Granted
 from tests.cluster.agents import until
 from tests.unit.agent.nodes import BLOCK, BLUE, RED, Node, Start
@@ -56,16 +56,6 @@ async def test_blocks_that_one_peer_refuses_go_to_another(start: Start) -> None:
     state = await leaving.drain()
     assert [peer.has(keys) for peer in peers] == [10, 20]
     assert (state.came, state.refused, state.left_behind) == (30, 2, {"dram": 2})
-
-
-async def test_drain_and_replication_report_a_peer_that_is_too_old(start: Start) -> None:
-    leaving, keys = await leaving_with(start, old := await start(tenants=["blue"]))
-    card = old.network.card
-    old.network.set_card(msgspec.structs.replace(card, features=[each for each in card.features if each != FEATURE]))
-    await until(lambda: FEATURE not in leaving.network.peers()[0].card.features)
-    assert "1.2.0" in (await leaving.plane.prefetcher.replicate(BLUE.namespace, keys, [old.node])).reasons[0]
-    state = await leaving.drain()
-    assert (old.has(keys), state.left_behind, state.advice[0]) == (0, {"dram": 32}, Obstacle.NO_PEER)
 
 
 async def test_refusal_of_one_tenant_does_not_end_the_drain(start: Start) -> None:

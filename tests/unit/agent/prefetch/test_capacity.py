@@ -22,8 +22,9 @@ from p2pkv.agent.tiers.layouts import Layouts
 from p2pkv.errors import Busy
 from p2pkv.store.base import Reservation
 from p2pkv.store.quotas import Quotas
-from p2pkv.types import Layout
+from p2pkv.types import Layout, Status
 from p2pkv.wire.engine import Warm, Warming
+from p2pkv.wire.hand_over import HandOver
 from p2pkv.wire.peer import HOT_MAX, HotKeys, HotKeysRequest, Replicate, Replicated
 from tests.unit.engine_shapes import SHAPES, blocks_of, hashes_of, hit_tokens
 from tests.unit.store.single_blocks import SingleBlockStore
@@ -254,8 +255,8 @@ async def test_a_hand_over_does_not_evict_its_own_blocks(used: int, room: int) -
     scene, offered, accepted = Scene(64, {LAYOUT: []}), keys_of("offered", 100), 0
     scene.put(keys_of("mine", used))
     for _ in range(20):
-        accepted += scene._handlers[Replicate](scene, Replicate(LAYOUT.namespace, offered[accepted:], True)).begun
-        await scene.idle()
+        response = await scene._handlers[HandOver](scene, HandOver(LAYOUT, offered[accepted:], 30_000))
+        accepted += response.statuses.count(Status.OK)
     assert scene.here(offered) == accepted == room
 
 
