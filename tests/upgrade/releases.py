@@ -20,8 +20,6 @@ RELEASED = {
     "1.4.0": "b0cfd414",
     "1.5.0": "4faad22c",
 }
-OLD = {"store.prefault": None}
-"""Removes the test agents' settings that 0.1.0 lacks."""
 QUICK_BUILD = ("--config-settings", "cmake.define.CMAKE_CXX_FLAGS_RELEASE=-Og -DNDEBUG")
 """Optimizing would take most of the compile time, and these tests need no speed."""
 

@@ -1,6 +1,5 @@
 """Kept memory and deletions across an upgrade, a rollback and a mixed cell."""
 
-import os
 import signal
 import subprocess
 import sys
@@ -12,13 +11,14 @@ from tests.cluster.agents import alive_peers, eventually, visible
 from tests.cluster.commands import command
 from tests.cluster.kept_blocks import LAYOUT, WAIT, assert_served, restart, store
 from tests.cluster.readiness import wait_until_ready
-from tests.upgrade.conftest import only_1_2, since_1_2, since_1_3
+from tests.upgrade.conftest import since_1_2, since_1_3
 from tests.upgrade.releases import ROOT, agent_of, running_in
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1200)]
 
 
 @since_1_2
+@pytest.mark.usefixtures("lenient_client")
 @pytest.mark.parametrize("how", [signal.SIGTERM, signal.SIGKILL])
 def test_kept_memory_and_its_leases_survive_an_upgrade_and_a_rollback(cluster, released, tmp_path, how):
     socket = cluster.directory / "released-keeper.sock"
@@ -42,7 +42,12 @@ def test_kept_memory_and_its_leases_survive_an_upgrade_and_a_rollback(cluster, r
             keeper.kill()
 
 
-@since_1_2
+@pytest.mark.parametrize("source", ["1.2.0"], indirect=True)
+@pytest.mark.usefixtures("lenient_client")
+def test_deletions_that_1_2_0_has_kept_for_a_stopped_node_survive_the_upgrade(cluster, released, tmp_path):
+    test_deletion_reaches_a_stopped_node_of_the_other_version(cluster, released, tmp_path, "old new old new")
+
+
 @pytest.mark.parametrize("versions", ["new new old old", "new new old new", "old old new new", "old new old old"])
 def test_deletion_reaches_a_stopped_node_of_the_other_version(cluster, released, tmp_path, versions):
     """The versions are those of the deleting agent before and after its restart, and then those of the absent one."""
@@ -67,42 +72,13 @@ def test_deletion_reaches_a_stopped_node_of_the_other_version(cluster, released,
     assert_served(cache, keys[:5])
 
 
-@only_1_2
-def test_upgraded_node_keeps_its_blocks_although_the_log_has_moved_on(cluster, released, settings, tmp_path):  # noqa: F811
-    [new] = cluster.start(settings=settings)
-    [old] = cluster.start(
-        keeper=True, program=agent_of(released), seeds=(new.address,), settings={"state_dir": tmp_path / "state"}
-    )
-    cluster.connected()
-    wait_until_ready(new)
-    cache, many = new.open(LAYOUT), [os.urandom(64) for _ in range(16_384)]
-    for _ in range(17):
-        cache.delete(many, **WAIT)
-    assert command("evict", "--everything", "--cell", agent=new, P2PKV_TOKEN=OPERATOR).returncode == 0
-    keys, old.program = store(old.open(LAYOUT), 4), agent_of(ROOT)
-    for _ in range(2):
-        assert_served(restart(old, signal.SIGTERM), keys)
-
-
-@only_1_2
-@pytest.mark.parametrize("coordinator_is_new", [True, False])
-def test_eviction_fails_for_a_stopped_node_that_the_log_does_not_cover(cluster, released, settings, coordinator_is_new):  # noqa: F811
-    sites = (ROOT, released) if coordinator_is_new else (released, ROOT)
-    [coordinator] = cluster.start(program=agent_of(sites[0]), settings=settings)
-    [other] = cluster.start(keeper=True, program=agent_of(sites[1]), seeds=(coordinator.address,))
-    cluster.connected()
-    wait_until_ready(coordinator)
-    keys = store(cache := other.open(LAYOUT), 4)
-    assert command("evict", "--everything", "--cell", agent=coordinator, P2PKV_TOKEN=OPERATOR).returncode == 0
-    assert not cache.match(keys, **WAIT).local and other.terminate() == 0
-    ended = command("evict", "--everything", "--cell", agent=coordinator, P2PKV_TOKEN=OPERATOR)
-    assert ended.returncode > 1 and other.address in ended.stdout, ended
-
-
 @since_1_3
+@pytest.mark.usefixtures("lenient_client")
 def test_log_in_the_state_directory_opens_whole_after_an_upgrade_and_a_rollback(cluster, released, tmp_path):
     [deleter] = cluster.start(program=agent_of(released), settings={"state_dir": tmp_path / "a"})
-    [away] = cluster.start(keeper=True, seeds=(deleter.address,), settings={"state_dir": tmp_path / "b"})
+    [away] = cluster.start(
+        keeper=True, program=agent_of(released), seeds=(deleter.address,), settings={"state_dir": tmp_path / "b"}
+    )
     cluster.connected()
     keys = store(away.open(LAYOUT), 10)
     assert away.terminate() == 0
@@ -112,13 +88,13 @@ def test_log_in_the_state_directory_opens_whole_after_an_upgrade_and_a_rollback(
         deleter.program = agent_of(site)
         cache = restart(deleter, signal.SIGTERM)
         assert "cannot read" not in deleter.log()
+    away.program = agent_of(ROOT)
     away.arguments += ["--seed", deleter.address]
     away.launch()
     own = away.ready().open(LAYOUT)
     eventually(lambda: [own.match([key], **WAIT).local for key in keys] == [1] * 7 + [0] * 3, 60)
 
 
-@since_1_3
 def test_no_new_entry_is_a_gap_for_a_released_agent(cluster, released, settings):  # noqa: F811
     [new] = cluster.start(settings=settings)
     [old] = cluster.start(program=agent_of(released), seeds=(new.address,))

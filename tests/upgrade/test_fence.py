@@ -1,4 +1,4 @@
-"""Released clients and workers know nothing of kept memory, and are fenced all the same."""
+"""Released clients and workers are fenced across a restart of this agent."""
 
 import signal
 
@@ -6,13 +6,11 @@ import pytest
 
 from tests.pages import fenced_engine
 from tests.pages.restarts import ACCESSES, Node, interrupt
-from tests.upgrade.conftest import since_1_1
 from tests.upgrade.releases import script_in
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1200)]
 
 
-@since_1_1
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
 def test_accesses_that_outlast_the_agent_are_safe(cluster, released, number):
     with Node(cluster, engine=script_in(released, fenced_engine.__file__)) as node:

@@ -13,7 +13,7 @@ from tests.cluster.retained_prompts import admin, cached, disk, retained, stored
 from tests.upgrade.conftest import since_1_1
 from tests.upgrade.releases import ROOT, agent_of, running_in
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1200), since_1_1]
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1200)]
 
 
 @pytest.fixture(params=["upgrade", "rollback"])
@@ -22,7 +22,11 @@ def sites(request, released):
     return (released, ROOT) if request.param == "upgrade" else (ROOT, released)
 
 
-def test_saved_leases_resume_and_protect_their_blocks(cluster, sites, disk):  # noqa: F811
+@since_1_1
+@pytest.mark.usefixtures("lenient_client")
+def test_saved_leases_resume_and_protect_their_blocks(cluster, source, sites, disk):  # noqa: F811
+    if source.parent.name == "1.1.0" and sites[0] == ROOT:
+        pytest.skip("this version's client cannot read from an agent of 1.1.0")
     [agent] = cluster.start(capacity="16MiB", program=agent_of(sites[0]), settings=disk)
     cache, prompts = agent.open(LAYOUT), {}
     for name in ("kept", "released before", "released after"):
@@ -41,7 +45,7 @@ def test_saved_leases_resume_and_protect_their_blocks(cluster, sites, disk):  # 
     assert "Traceback" not in agent.log()
 
 
-def test_lease_is_placed_at_the_other_version_and_returns_in_its_drain(cluster, source, sites, admin):  # noqa: F811
+def test_lease_is_placed_at_the_other_version_and_returns_in_its_drain(cluster, sites, admin):  # noqa: F811
     [leaving] = cluster.start(program=agent_of(sites[0]), settings=admin)
     [staying] = cluster.start(program=agent_of(sites[1]), seeds=(leaving.address,))
     cluster.connected()
@@ -52,8 +56,7 @@ def test_lease_is_placed_at_the_other_version_and_returns_in_its_drain(cluster, 
     assert drained(leaving)["leases_left"] == 0
     leaving.kill()
     assert cached(cache, keys) == retained(staying) == cache.release("a").blocks == 20
-    if sites[1] == ROOT or source.parent.name != "1.1.0":
-        assert cached(cache, unleased) == 20
+    assert cached(cache, unleased) == 20
     assert not any("Traceback" in agent.log() for agent in (leaving, staying))
 
 

@@ -5,7 +5,6 @@ import pytest
 from tests.cluster.admin_api import OPERATOR, ask, drained
 from tests.cluster.agents import make_layout, visible
 from tests.cluster.blocks import blocks_of, new_keys
-from tests.upgrade.conftest import since_1_0
 from tests.upgrade.releases import agent_of
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1200)]
@@ -14,9 +13,8 @@ SIZE = 4096
 RED, BLUE = (make_layout(SIZE, tenant=name) for name in ("red", "blue"))
 
 
-@since_1_0
 @pytest.mark.parametrize("leaver", ["released", "current"])
-def test_drain_hands_over_only_the_receivers_tenant(cluster, source, released, tmp_path, leaver):
+def test_drain_hands_over_only_the_receivers_tenant(cluster, released, tmp_path, leaver):
     (tmp_path / "tokens").write_text(f"operator alice {OPERATOR}\n")
     settings = {"http.tokens": tmp_path / "tokens"}
     [old] = cluster.start(1, program=agent_of(released), settings=settings)
@@ -33,9 +31,6 @@ def test_drain_hands_over_only_the_receivers_tenant(cluster, source, released, t
     assert ask(leaving, "/v1/drain", OPERATOR)[0] == 200
     state = drained(leaving)
     leaving.kill()
-    if leaver == "current" and source.parent.name in ("1.0.0", "1.1.0"):
-        assert (state["came"], state["left_behind"]) == (0, {"dram": 400}) and "1.2.0" in state["advice"][0]
-        return
     assert (state["came"], state["refused"]) == (200, 200)
     buffers = [bytearray(SIZE) for _ in keys]
     assert all(there.get_into(keys, buffers)) and buffers == blocks_of(keys, SIZE)

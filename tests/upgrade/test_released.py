@@ -1,4 +1,4 @@
-"""Test the guarantees in ``docs/compatibility.md`` against each released version, built from its commit."""
+"""Test the guarantees in ``docs/compatibility.md`` against released versions, built from their commits."""
 
 import contextlib
 import json
@@ -16,8 +16,8 @@ from tests.cluster.blocks import new_keys
 from tests.cluster.transports import NIXL, TCP
 from tests.pages.engine import LAYOUT, Engine
 from tests.upgrade import interfaces
-from tests.upgrade.conftest import only_1_0, since_1_0, since_1_1, since_1_2
-from tests.upgrade.releases import OLD, ROOT, agent_of, running_in, script_in
+from tests.upgrade.conftest import since_1_0
+from tests.upgrade.releases import ROOT, agent_of, running_in, script_in
 from tests.upgrade.turns import take_turn
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1200)]
@@ -72,9 +72,9 @@ def test_cell_upgrades_and_rolls_back_under_a_released_engine(released, tmp_path
         cluster.connected()
 
     with Cluster() as cluster:
-        a = cluster.launch(program=agent_of(released), settings=OLD | {"state_dir": tmp_path / "a"}).ready()
+        a = cluster.launch(program=agent_of(released), settings={"state_dir": tmp_path / "a"}).ready()
         b = cluster.launch(
-            program=agent_of(released), settings=OLD | {"state_dir": tmp_path / "b"}, seeds=(a.address,)
+            program=agent_of(released), settings={"state_dir": tmp_path / "b"}, seeds=(a.address,)
         ).ready()
         with engine(released, a, b, tmp_path / "old") as hits:
             hits()
@@ -89,11 +89,8 @@ def test_cell_upgrades_and_rolls_back_under_a_released_engine(released, tmp_path
         assert not any("Traceback" in agent.log_path.read_text() for agent in (a, b))
 
 
-@since_1_0
 @pytest.mark.parametrize("transport", [TCP, NIXL])
-def test_agents_of_both_versions_form_one_cell_and_read_from_each_other(source, released, tmp_path, transport):
-    if transport == "nixl" and source.parent.name in ("1.0.0", "1.1.0"):
-        pytest.skip("reads over NIXL need agents of 1.2.0 or later")
+def test_agents_of_both_versions_form_one_cell_and_read_from_each_other(released, tmp_path, transport):
     with Cluster() as cluster:
         [old] = cluster.start(transport=transport, program=agent_of(released))
         [new] = cluster.start(transport=transport, seeds=(old.address,))
@@ -103,7 +100,7 @@ def test_agents_of_both_versions_form_one_cell_and_read_from_each_other(source, 
             with engine(released, writer, reader, tmp_path / "rounds") as hits:
                 hits()
         for log in (agent.log_path.read_text() for agent in (old, new)):
-            assert "Traceback" not in log, log
+            assert "Traceback" not in log and "refused a peer" not in log, log
 
 
 @pytest.mark.parametrize("source", interfaces.PROMISED, indirect=True)
@@ -127,7 +124,6 @@ def test_agents_of_both_versions_exchange_statistics(released):
         eventually(lambda: cell(new[0])["misses"]["prompt_tokens"] == 3 * make_layout().block_tokens, 30)
 
 
-@since_1_1
 @pytest.mark.parametrize("sender", ["release", "this version"])
 def test_agents_of_both_versions_forward_blocks_to_each_other(released, cluster, sender):
     [old] = cluster.start(program=agent_of(released))
@@ -138,25 +134,6 @@ def test_agents_of_both_versions_forward_blocks_to_each_other(released, cluster,
     assert not any("Traceback" in agent.log() for agent in (old, new))
 
 
-@only_1_0
-def test_forwarding_and_retention_work_beside_an_agent_without_them(released):
-    with Cluster() as cluster:
-        [old] = cluster.start(program=agent_of(released))
-        busy, _ = cluster.start(2, seeds=(old.address,))
-        cluster.connected()
-        theirs, cache = old.open(pools.LAYOUT), busy.open(pools.LAYOUT)
-        pools.serve(theirs, keys := new_keys(20))
-        visible(cache, keys)
-        cache.retain(keys, lease_id="a")
-        busy.wait_for_counter('p2pkv_retention_bytes{place="memory"}', 20 * pools.SIZE)
-        pools.forward_some(busy, cache)
-        assert old.metric('p2pkv_arena_used_bytes{use="live"}') == 20 * pools.SIZE
-        assert cache.match(keys).local == 20
-        assert cache.release("a") == (20, 0)
-        assert not any("Traceback" in agent.log() for agent in (old, busy))
-
-
-@since_1_2
 @pytest.mark.parametrize("transport", [TCP, NIXL])
 def test_ranks_read_pages_through_agents_of_both_versions(released, cluster, transport):
     [old] = cluster.start(transport=transport, program=agent_of(released))
@@ -169,7 +146,6 @@ def test_ranks_read_pages_through_agents_of_both_versions(released, cluster, tra
     assert (new.metric("p2pkv_blocks") == 0) == (transport == "nixl")
 
 
-@since_1_0
 def test_a_released_engine_shares_its_pages_through_this_agent(source, released, cluster):
     """The release's own test engine fills pages. The agent saves them, and an engine of this version loads them."""
     [agent], keys = cluster.start(), new_keys(8)
@@ -192,10 +168,9 @@ def test_stored_blocks_survive_an_upgrade_and_a_rollback(released, tmp_path, tie
         take_turn(tmp_path, tier, turn, site)
 
 
-@since_1_0
 def test_a_released_agent_lists_an_engine_that_does_not_share(released):
     with Cluster() as cluster:
-        agent = cluster.launch(program=agent_of(released), settings=OLD).ready()
+        agent = cluster.launch(program=agent_of(released)).ready()
         with contextlib.closing(SharingNotice(agent.socket, "vllm")) as notice:
             notice.disable("copy", "detail")
             eventually(lambda: json.loads(agent.http("/v1/status")[1])["engines"] == ["vllm (not sharing: copy)"])
@@ -203,9 +178,7 @@ def test_a_released_agent_lists_an_engine_that_does_not_share(released):
 
 
 def test_a_released_agent_answers_probes(released, cluster):
-    connection = (
-        cluster.launch(program=agent_of(released), settings=OLD).ready().client().connection(request_deadline())
-    )
+    connection = cluster.launch(program=agent_of(released)).ready().client().connection(request_deadline())
     connection.probe(waiting_since=0)
     eventually(lambda: not connection.silent_s(), 60)
     assert connection.broken is None

@@ -11,7 +11,6 @@ from p2pkv.launch.cluster import Cluster
 from p2pkv.launch.completions import complete, prompt_of
 from p2pkv.launch.engine import Connector, kv_transfer_config
 from p2pkv.launch.queries import wait_visible
-from tests.upgrade.conftest import since_1_3
 from tests.upgrade.releases import build
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1200)]
@@ -85,7 +84,6 @@ def test_replicas_of_both_versions_cache_without_sharing(released, vllm_python, 
         assert cached_tokens_of_reader(cluster, new, old, seed=1) == 0
 
 
-@since_1_3
 @pytest.mark.parametrize("connector", Connector)
 def test_replicas_of_both_versions_share_with_a_revision(released, vllm_python, model, connector):
     with replicas_of_both_versions(released, vllm_python, model, connector, revision="a") as (cluster, old, new):
