@@ -17,7 +17,6 @@ from typing import Any, Final, NamedTuple
 
 from p2pkv.client.channel import Inbox
 from p2pkv.client.connection import Connection
-from p2pkv.connectors.gpu.device import HostDevice
 from p2pkv.connectors.pages.attached import request_deadline
 from p2pkv.connectors.pages.groups import as_one_cache
 from p2pkv.connectors.pages.pool import SharedPool
@@ -31,6 +30,7 @@ from p2pkv.wire.engine import Matched, MatchKeys
 from p2pkv.wire.engine_types import PrefillRate
 from p2pkv.wire.pages import PagePart, WorkerPages
 from p2pkv_benchmarks.harness.agents import wait_until
+from p2pkv_benchmarks.harness.page_copies import HostDevice
 
 KEY_BYTES: Final = 32
 WAIT_S: Final = 120.0
@@ -267,12 +267,7 @@ class Replica:
         groups = [(layout, keys, self._allocate(len(keys))) for layout, keys in self._blocks(prompt)]
         deadline = time.monotonic() + WAIT_S
 
-        def load_on(worker: PageWorker) -> bool:
-            if hasattr(worker, "load_groups"):  # as a baseline, release 1.4.0 loads the groups in turn
-                return worker.load_groups(groups, deadline)
-            return all(worker.load(*group, deadline) for group in groups)
-
-        loaded = list(self._ranks.map(load_on, self._workers))
+        loaded = list(self._ranks.map(lambda worker: worker.load_groups(groups, deadline), self._workers))
         if all(loaded):
             for group in groups:
                 self._share(*group)
