@@ -43,7 +43,8 @@ def test_notice_reaches_an_agent_that_starts_later_or_restarts(cluster):
 
 def test_notice_ends_with_the_engine_and_does_not_keep_it_running(cluster):
     (agent,) = cluster.start(1)
-    code = "import sys, p2pkv.connectors.link.notice as n; n.SharingNotice(sys.argv[1], 'e').disable('c', 'd'); [*sys.stdin]"
+    code = "import sys; from p2pkv.connectors.link import notice; "
+    code += "notice.SharingNotice(sys.argv[1], 'e').disable('c', 'd'); [*sys.stdin]"
     with subprocess.Popen([sys.executable, "-c", code, agent.socket], stdin=subprocess.PIPE):
         eventually(lambda: shown(agent), 60)
     eventually(lambda: not shown(agent))
