@@ -1,4 +1,4 @@
-"""Handles engines' reports of expiring pages, and carries out what :mod:`p2pkv.agent.placement.late_saves` decides.
+"""Handles engines' reports of expiring pages, and carries out what :mod:`p2pkv.agent.placement` decides.
 
 A stopping engine reports all its pages as expiring, in the order in which they are to be saved.
 """

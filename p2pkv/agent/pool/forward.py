@@ -1,4 +1,4 @@
-"""Carries out what :mod:`p2pkv.agent.placement.forwarding` decides: asks for prices, offers prompts and moves them."""
+"""Carries out what :mod:`p2pkv.agent.placement` decides: asks for prices, offers prompts and moves them."""
 
 from __future__ import annotations
 

@@ -17,8 +17,7 @@ from typing import Final
 import msgspec
 
 from p2pkv.agent.cache.service import CacheService
-from p2pkv.agent.placement.admission import Admitted, Arrival
-from p2pkv.agent.placement.late_pages import LatePages
+from p2pkv.agent.placement import Admitted, Arrival, LatePages
 from p2pkv.agent.prefetch.take_over import TakeOver
 from p2pkv.agent.tiers.intake import Intake
 from p2pkv.errors import Busy, P2PKVError
