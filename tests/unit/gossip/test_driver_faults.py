@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import random
 import socket
 import struct
@@ -31,9 +32,11 @@ FUZZ_SEED = 20_260_101
 
 
 @pytest.fixture
-async def network() -> AsyncIterator[PeerNetwork]:
+async def network(request: pytest.FixtureRequest) -> AsyncIterator[PeerNetwork]:
+    """Yield a started network. The optional parameter is its handshake timeout in milliseconds."""
+    handshake_ms = getattr(request, "param", 400)
     one = PeerNetwork(
-        settings=Peer(port=0, members_max=7, handshake_ms=400, heartbeat_ms=50, silence_ms=500, flush_ms=10),
+        settings=Peer(port=0, members_max=7, handshake_ms=handshake_ms, heartbeat_ms=50, silence_ms=500, flush_ms=10),
         cell="test",
         card=NodeMetadata(1, 1, Address("", 0), "", "", [], []),
         log=OwnershipLog(1),
@@ -227,21 +230,24 @@ async def test_connection_burst_waits_in_backlog(network: PeerNetwork) -> None:
     assert not network.stats().get("unintroduced_refused")
 
 
+async def test_idle_unauthenticated_connection_is_closed(network: PeerNetwork) -> None:
+    with await connect(network) as sock:
+        await read_to_eof(sock)
+
+
+@pytest.mark.parametrize("network", [60_000], indirect=True)  # no handshake times out
 async def test_idle_unauthenticated_connections_are_bounded(
     network: PeerNetwork, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("p2pkv.gossip.net.control.ACCEPT_PAUSES_MAX", 2)  # well within this network's handshake_ms
-    burst = [
-        socket.create_connection(("127.0.0.1", network.port)) for _ in range(PENDING_HANDSHAKES_MAX + 16)
-    ]  # at once
-    for sock in burst:
-        sock.setblocking(False)
-    try:
-        await asyncio.gather(*(read_to_eof(sock) for sock in burst))
-    finally:
-        for sock in burst:
-            sock.close()
-    assert network.stats()["unintroduced_refused"] >= 1
+    monkeypatch.setattr("p2pkv.gossip.net.control.ACCEPT_PAUSES_MAX", 2)
+    excess = 16
+    with contextlib.ExitStack() as opened:
+        burst = [opened.enter_context(await connect(network)) for _ in range(PENDING_HANDSHAKES_MAX + excess)]
+        await asyncio.gather(*(read_to_eof(sock) for sock in burst[-excess:]))
+        assert network.stats()["unintroduced_refused"] == excess
+        for sock in burst[:-excess]:
+            sock.shutdown(socket.SHUT_WR)
+            await read_to_eof(sock)
     await assert_still_serves(network)
 
 

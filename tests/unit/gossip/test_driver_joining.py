@@ -133,7 +133,8 @@ async def test_seed_known_at_another_address_is_not_reported(nodes: Any, caplog:
 async def test_non_agent_service_is_reported(
     nodes: Any, answer: bytes, why: JoinFailure, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(joining, "PROBE_TIMEOUT_S", 0.3)
+    if not answer:  # a response must not race this timeout
+        monkeypatch.setattr(joining, "PROBE_TIMEOUT_S", 0.3)
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(1)

@@ -24,6 +24,7 @@ from p2pkv.types import Status
 from p2pkv.wire.peer import NixlConnect, NixlEndpointReply, Pin, Pinned, Release, Released
 from tests.cluster.agents import make_layout
 from tests.cluster.blocks import new_keys
+from tests.timers import skip_time
 from tests.unit.transport.nixl.scripted import OWNER, Script
 
 NODE = 10
@@ -199,10 +200,11 @@ async def test_failed_transfer_is_unreachable_and_reconnects(reader: Reader) -> 
     assert reader.transport.setup_s(NODE) > 0
 
 
-async def test_unresponsive_peer_times_out_at_the_deadline(reader: Reader) -> None:
-    pull = reader.pull(deadline_s=0.1)
+async def test_unresponsive_peer_times_out_at_the_deadline(reader: Reader, monkeypatch: pytest.MonkeyPatch) -> None:
+    pull = reader.pull(deadline_s=600.0)
     await reader.connect()
     await reader.read()
+    await skip_time(monkeypatch, 600.0)
     result = await pull
     assert (list(result.statuses), set(result.unsafe)) == ([Status.TIMEOUT], {0})
     assert reader.transport.setup_s(NODE) == 0, "it may only be slow"

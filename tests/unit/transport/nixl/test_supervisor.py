@@ -29,6 +29,7 @@ from p2pkv.transport.nixl.reads import (
 )
 from p2pkv.transport.nixl.slices import DESCRIPTOR_BYTES_MAX, SLICES_MAX, STRIDE_BYTES, slices
 from p2pkv.transport.nixl.supervisor import NixlOptions, NixlProcess
+from tests.timers import skip_time
 from tests.unit.transport.nixl.blocks import ReadRange, packed, words
 from tests.unit.transport.nixl.scripted import MIB, OWNER, Script
 
@@ -48,7 +49,9 @@ class Agent:
             on_down=lambda: self.events.append("down"),
             on_ready=lambda: self.events.append(f"ready {self.process.incarnation}"),
         )
-        self.reads = NixlReads(self.process, on_clear=lambda token: self.events.append(("clear", token)))
+        self.reads = NixlReads(
+            self.process, on_clear=lambda token: self.events.append(("clear", token)), quarantine_s=options.quarantine_s
+        )
 
     def received(self, batch: Batch) -> None:
         self.events.append(batch.blocks)
@@ -160,16 +163,20 @@ async def test_crash_during_startup_names_its_signal(monkeypatch: pytest.MonkeyP
 
 
 async def test_abandoned_read_triggers_a_ping(monkeypatch: pytest.MonkeyPatch) -> None:
-    async with agent(monkeypatch, hang_s=0.1) as it:
+    hang_s = 600.0
+    async with agent(monkeypatch, hang_s=hang_s, quarantine_s=10 * hang_s) as it:
         read, _ = await it.begin([ReadRange(0, 0, MIB)])
         read.leave()
         message, ping = await it.script.hear()
         assert isinstance(message, wire.Ping)
-        it.script.say((wire.Ended(), ping))
-        await asyncio.sleep(0.2)  # longer than the ping timeout
-        assert it.process.incarnation == 1
+        later, request_id = await it.begin([ReadRange(0, 0, MIB)])
+        it.script.say((wire.Ended(), ping), (wire.Ended(), request_id))
+        await later.over  # so the response to the ping has arrived too
+        await skip_time(monkeypatch, hang_s)
         read, _ = await it.begin([ReadRange(0, 0, MIB)])
+        assert it.process.incarnation == 1
         read.leave()  # this ping gets no response
+        await skip_time(monkeypatch, hang_s)
         await it.until("ready 2")
 
 
