@@ -221,16 +221,12 @@ async def test_an_evicted_block_shrinks_the_share_only_if_it_is_missed(start_eng
             break
     assert engine.on_disk(prompt) <= left_max
 
-    def is_written_again():
-        engine.blocks.publish()
-        if stays_in_memory:  # writing the prompt's end may evict its beginning, which then needs another offer
-            engine.blocks.lower.offer_cold([arena.lookup_range(LAYOUT.namespace, prompt)])
-        return engine.on_disk(prompt) == len(prompt)
-
     engine.blocks.publish()
-    if not stays_in_memory:
+    if stays_in_memory:
+        engine.blocks.lower.offer_cold([arena.lookup_range(LAYOUT.namespace, prompt)])
+    else:
         assert await engine.request(prompt) == 0
-    await until(is_written_again)
+    await until(lambda: engine.on_disk(prompt) == len(prompt))
     await engine.batch(DISK_BLOCKS // 2)
     are_chats_whole = all(engine.on_disk(chat) == len(chat) for chat in chats)
     assert are_chats_whole == stays_in_memory
