@@ -1,4 +1,4 @@
-"""An engine process that pauses in the middle of each kind of access to the arena. It runs with 1.1.0 and later.
+"""An engine process that pauses in the middle of each kind of access to the arena.
 
 Its argument is the agent's socket. Each input line is a tuple of a method of :class:`Engine` and its arguments, and is
 answered with the result. The garbage collector is off, so that a reference cycle shows as a fence that never ends.
@@ -46,7 +46,7 @@ class Device(HostDevice):
         return super().pin(address, length, owner=owner)
 
     def copy(self, copy):
-        runs = copy if isinstance(copy, np.ndarray) else copy.runs()  # 1.5.0 passes the former
+        runs = copy.runs()
         if len(runs):
             copy_on_host(runs[: len(runs) // 2])
             self._midway("load" if 0 <= runs[0, 0] - self._memory.ctypes.data < self._memory.nbytes else "save")

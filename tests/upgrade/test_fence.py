@@ -4,7 +4,6 @@ import signal
 
 import pytest
 
-from tests.pages import fenced_engine
 from tests.pages.restarts import ACCESSES, Node, interrupt
 from tests.upgrade.releases import script_in
 
@@ -12,7 +11,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1200)]
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
-def test_accesses_that_outlast_the_agent_are_safe(cluster, released, number):
-    with Node(cluster, engine=script_in(released, fenced_engine.__file__)) as node:
+def test_accesses_that_outlast_the_agent_are_safe(cluster, source, released, number):
+    with Node(cluster, engine=script_in(released, source / "tests" / "pages" / "fenced_engine.py")) as node:
         for access in ACCESSES:
             assert not interrupt(node, access, number), access
