@@ -123,7 +123,7 @@ async def test_operators_measure_with_the_wheel_alone(wheel: Path, tmp_path: Pat
     requests = [{"timestamp": at, "input_length": 1024, "hash_ids": [at % 3, 3 + at % 3]} for at in range(12)]
     trace.write_text("".join(f"{json.dumps(request)}\n" for request in requests))
     for nodes in ("", "2"):
-        assert "lru" in run(command, "sim-cache", "--trace", trace, "--sizes", "4", "--nodes", nodes)
+        assert "hit_percent" in run(command, "sim-cache", "--trace", trace, "--sizes", "4", "--nodes", nodes)
     async with scripted_engine.serve() as engine:
         flags = [
             "--scenario",
@@ -154,8 +154,8 @@ def test_our_benchmarks_need_one_more_install_step(wheel: Path, tmp_path: Path) 
     subprocess.run([*pythons.pip(python), "install", f"git+{ROOT.as_uri()}#subdirectory=benchmarks"], check=True)
     assert "p2pkv sim" in run(command, *simulation)
     assert "unknown system" in run(command, "bench", "fleet", "--system", "other", code=2)
-    # This one starts a child process, and compiles a source file of the package.
-    assert "p2pkv bench node" in run(command, "bench", "node", "--quick", "--source", "memory")
+    assert "p2pkv bench stress" in run(command, "bench", "stress", "--quick", "--reads", "2000")  # has a child process
+    assert {path.name for path in tmp_path.glob("lib/*/*/p2pkv_benchmarks/**/*.c")} == {"preload.c", "ssd.c"}
 
 
 def test_one_wheel_shares_blocks_between_pythons(wheel: Path, newest: Path, cluster: Cluster, tmp_path: Path) -> None:
