@@ -262,7 +262,7 @@ class HybridCell(Cell):
 
 
 class TimedCell(Cell):
-    """A cell that follows the clock of the running event loop, which should be virtual (:mod:`.virtual_time`).
+    """A cell that follows the clock of the running event loop, which should be virtual.
 
     Args:
         block_bytes: the size of a KV block.
