@@ -6,8 +6,8 @@ from collections import Counter, OrderedDict
 from typing import NamedTuple
 
 from p2pkv import _native
+from p2pkv.agent.placement.disk_share import RETURNED_SHARE_MAX
 from p2pkv.agent.placement.reuse_history import NewBlocks, ReuseHistory
-from p2pkv.agent.tiers.disk import RETURNED_SHARE_MAX
 from p2pkv.index.chain import Chain
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.index.prompt_order import PromptOrder
