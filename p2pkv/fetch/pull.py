@@ -45,6 +45,7 @@ class Pull:
         self.received_bytes = 0
         self.task: asyncio.Task[None] | None = None
         self.progress_at = self.arrived_at = now
+        self.node_progress_at = now  # the last progress of any request to its node
         self.was_queued = False  # earlier requests to its source were in flight when it started
         self.silent = False
         self.node_responsive = False  # the node responded on another connection while this pull was stalled
