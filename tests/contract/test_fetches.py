@@ -29,13 +29,17 @@ DEADLINE_S = 30.0
 
 
 class Scene:
-    """An owner behind a proxy, and a fetcher that reads from it. ``silences`` counts the detected stalls."""
+    """An owner behind a proxy, and a fetcher that reads from it. ``silences`` counts the detected stalls.
+
+    If ``answers_probes`` is set, the owner recovers after each of them, as after a successful probe.
+    """
 
     def __init__(self, proxy: Proxy) -> None:
         self.proxy = proxy
         self.owner = Node("tcp", advertise=proxy.address)
         self.reader = Node("tcp")
         self.silences = 0
+        self.answers_probes = False
         self.peers = PeerHealth(
             lambda source: Estimate(0.001, 1e9), heard_at=lambda node: time.monotonic(), on_open=self._on_open
         )
@@ -50,6 +54,8 @@ class Scene:
 
     def _on_open(self, node: int) -> None:
         self.silences += 1
+        if self.answers_probes:
+            asyncio.get_running_loop().call_soon(self.fetcher.on_peer_recovered, node)
 
     async def start(self) -> None:
         await self.owner.start()
@@ -129,8 +135,7 @@ async def test_briefly_stalled_transfer_completes(scene: Scene) -> None:
 
 async def test_dead_connection_is_replaced_by_a_new_one(scene: Scene) -> None:
     scene.proxy.hold_after = 7 << 19  # of each connection; two blocks are left then
-    fetching = scene.fetch()
-    await until(lambda: scene.silences, DEADLINE_S / 2)
-    assert not fetching.done()
-    scene.fetcher.on_peer_recovered(scene.owner.id)  # as after a successful probe
-    assert await fetching == [Status.OK] * COUNT
+    scene.answers_probes = True
+    assert await scene.fetch() == [Status.OK] * COUNT
+    assert scene.proxy.holding.is_set()
+    assert scene.silences

@@ -174,7 +174,10 @@ async def test_an_owner_that_was_killed_is_a_miss_well_before_the_deadline(scene
 
 @pytest.mark.parametrize("scene", [TCP, NIXL, NIXL_TCP], indirect=True)
 async def test_an_owner_that_is_killed_in_mid_read_gives_no_wrong_byte(scene: Scene) -> None:
-    pulled = await scene.interrupted(scene.owner.kill, 5.0)
+    def kill_current_owner() -> None:
+        scene.owner.kill()  # an attempt that comes too late replaces the owner
+
+    pulled = await scene.interrupted(kill_current_owner, 5.0)
     assert {Status.OK, Status.UNREACHABLE, Status.TIMEOUT, Status.REJECTED} >= set(pulled.statuses)
     if pulled.unsafe:
         await until(lambda: pulled.result.token in scene.reader.cleared, 15.0)
