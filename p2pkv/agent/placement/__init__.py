@@ -12,7 +12,7 @@ carries out the answers. ``bundle`` builds all three, and lists the attributes t
 Nothing here performs I/O or reads a clock of its own; ``facts`` lists what placement must be told. The exception is
 ``eviction``, which runs its policy in short steps on the event loop, and keeps its history. The policy itself is an
 *advisor* of :mod:`p2pkv.store.eviction`. It *tracks* the blocks that it wants to keep, including *expected* ones that a
-lookup has missed, and selects victims in advance.
+lookup has missed, and selects victims in advance. How far in advance is set in :mod:`p2pkv.store.eviction.pooled`.
 
 =========================================  ===========================================================================
 Question                                   Module

@@ -13,7 +13,7 @@
 * ``replicated_heads`` derives which ranks hold the same pages. ``equal_ranks`` confirms that, and divides their saves.
 * ``ranks`` identifies a rank's shard, and lets the linkers of a replica agree on a prefix.
 * ``pools`` derives the KV block layouts for both connectors, with their ``windows``.
-* ``prompt_reports`` counts prompts for the hit rate.
+* ``prompt_reports`` counts prompts for the hit rate. The Prometheus gauges are in ``link.agent_metric``.
 * ``arguments``, ``environment`` and ``loaded_files`` determine what affects the KV cache.
 * ``known_faults`` guards against the faults of older SGLang versions.
 * ``deletions`` removes the blocks that were deleted from the cell from SGLang's own caches.
