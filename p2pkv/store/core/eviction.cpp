@@ -30,11 +30,17 @@ constexpr size_t kSecondChances = 64;
 // the KV groups of a hybrid model would trade extents, and each trade copies blocks.
 constexpr size_t kSurplusKeptOneIn = 64;
 
+// A slot size vacates its next run in advance once its free slots take less than one in this many bytes of the store.
+constexpr uint64_t kVacatedAheadOneIn = 16;
+
 // Repacking copies one block for this many that are evicted. It evicts in advance to make room for the copies, so it also
 // takes at most one in this many blocks of a slot size at once.
 constexpr size_t kRepackedOneIn = 4;
 
 bool queued(const Block& block) { return block.chosen || block.unneeded; }
+
+// Return how many blocks of a slot size can be evicted without a loss of hits.
+uint64_t spare_blocks(const SizeClass& size) { return size.lru.chosen_ahead() + size.lru.unneeded_surplus(); }
 
 // Return whether the policy has queued nearly all evictable blocks of a slot size, as when its model has lost its traffic.
 bool abandoned(const SizeClass& size) { return 8 * size.lru.chosen() >= 7 * (size.lru.size() - size.retained); }
@@ -138,6 +144,7 @@ bool Store::shrink(SizeClass& donor, SizeClass& size, bool only_queued, double n
         if (!is_worth_copying) evict(*block);
         return !is_worth_copying;
     });
+    if (only_queued && !fits_budget(window, moves, true) && take_short_run(donor, size, moves)) return true;
     return vacate(window, size, moves);
 }
 
@@ -172,28 +179,69 @@ bool Store::plan_or_withhold(const Window& window, SizeClass& size, Moves& moves
     return true;
 }
 
-// Plan the next moves out of the run that is withheld for this size. Queued victims are not worth a copy. Release the run
-// once it is empty, or if the rest of its blocks cannot move. Returns false if the reservation must find room elsewhere.
+// Plan the next moves out of the run that is withheld for this size. Release the run once it is empty, or if the rest of
+// its blocks cannot move. Returns false if the reservation must find room elsewhere.
 bool Store::continue_vacating(SizeClass& size, double now, Moves* moves) {
     if (size.slots.withheld.units() == 0) return false;
     size.vacated_at = now;
-    for (Block* block : window_of(size.slots.withheld).blocks)
-        if (options_.evict && queued(*block) && can_move(*block) && !must_move(*block)) evict(*block);
-    const Window window = window_of(size.slots.withheld);
+    const Window window = evict_queued(size.slots.withheld);
     if (window.blocks.empty()) return slots_.release(size.slots);
     if (moves == nullptr) return false;
     moves->is_over_budget = true;  // this reservation starts on no other run
+    const Window step = within_budget(window, *moves);
+    const auto is_movable = [this](const Block* block) { return can_move(*block); };
+    const bool waits_for_next_call = step.blocks.empty() && std::ranges::any_of(window.blocks, is_movable);
+    if (waits_for_next_call) return false;
+    return plan_moves(step, *moves, true) || slots_.release(size.slots);
+}
+
+// Spend the rest of a call's budget on the run that some size will need next. If the moves began only when that size has no
+// free slot, it would evict needed blocks until they end. The run stays withheld until then, or another size would take it.
+void Store::vacate_ahead(double now, Moves& moves) {
+    if (!options_.evict || !moves_are_cheap(&moves)) return;
+    for (const auto& size : sizes_) {
+        if (size->slots.withheld.units() == 0 && !withhold_next_run(*size, now)) continue;
+        const Window window = evict_queued(size->slots.withheld);
+        if (plan_moves(within_budget(window, moves), moves, true)) return;
+    }
+}
+
+// Withhold a run for a size that is nearly out of room, if another size can give it up without losing a needed block.
+bool Store::withhold_next_run(SizeClass& size, double now) {
+    const uint64_t free_bytes = slots_.free_slots(size.slots) * size.slots.slot_bytes;
+    const bool has_room = kVacatedAheadOneIn * free_bytes >= slots_.units() * slots_.extent_bytes();
+    if (has_room || spare_blocks(size) != 0) return false;
+    SizeClass* donor = surplus_donor(size, nullptr);
+    if (donor == nullptr) return false;
+    const uint64_t spare_slots = donor->slots.free + spare_blocks(*donor);
+    if (spare_slots < window_slots(*donor, size)) return false;
+    Window window = emptiest_window(*donor, size);
+    if (window.blocks.empty()) window = coldest_window(*donor, size, true);
+    if (window.blocks.empty() || spare_slots < window.blocks.size()) return false;
+    slots_.withhold(size.slots, window.run);
+    size.vacated_at = now;
+    ++counters_.extents_reclaimed;
+    return true;
+}
+
+// Evict the queued victims in a run, which are not worth a copy. Return the blocks that are left.
+Store::Window Store::evict_queued(Run run) {
+    for (Block* block : window_of(run).blocks)
+        if (options_.evict && queued(*block) && can_move(*block) && !must_move(*block)) evict(*block);
+    return window_of(run);
+}
+
+// Return the first blocks of a window that this call can move.
+Store::Window Store::within_budget(const Window& window, const Moves& moves) const {
     Window step{window.run, {}};
     uint64_t bytes = 0;
     for (Block* block : window.blocks) {
         if (!can_move(*block)) continue;
         bytes += block->length;
-        if (!fits_budget(bytes, step.blocks.size() + 1, *moves)) break;
+        if (!fits_budget(bytes, step.blocks.size() + 1, moves)) break;
         step.blocks.push_back(block);
     }
-    const bool waits_for_next_call = step.blocks.empty() && bytes != 0;
-    if (waits_for_next_call) return false;
-    return plan_moves(step, *moves, true) || slots_.release(size.slots);
+    return step;
 }
 
 // Release the runs whose size has not needed room within the lifetime of this size's blocks, as when its model has left.
@@ -224,13 +272,37 @@ bool Store::take_surplus(SizeClass& donor, SizeClass& size, double now, Moves& m
     };
     Window window = emptiest_window(donor, size);
     if (!is_affordable(window)) window = coldest_window(donor, size, true);
-    if (!is_affordable(window)) return false;
+    if (!is_affordable(window)) return take_short_run(donor, size, moves);
     std::erase_if(window.blocks, [&](Block* block) {
         const bool is_copied = stays(block);
         if (!is_copied) evict(*block);
         return !is_copied;
     });
     return vacate(window, size, moves);
+}
+
+// For a size that would otherwise evict a needed block, take a run that this call can vacate, even if it packs worse.
+bool Store::take_short_run(SizeClass& donor, SizeClass& size, Moves& moves) {
+    const bool has_queued_victim = size.lru.chosen() != 0 || size.lru.unneeded_surplus() != 0;
+    if (has_queued_victim || returned_share_.enabled()) return false;
+    Run run;
+    std::unordered_set<uint32_t> tried;
+    const auto try_run_at = [&](const Block& victim) {
+        const uint32_t unit = slots_.extent_of(victim).first;
+        if (!tried.insert(unit).second) return false;
+        size_t copies = 0;  // in all extents that `best_run` may choose from
+        run = slots_.best_run(unit, size.slots, [&](const Extent& extent) {
+            if (extent.size != &donor.slots || !can_vacate(extent, true)) return false;
+            const auto stays = [this](const auto& block) { return block != nullptr && (must_move(*block) || !queued(*block)); };
+            const size_t total = copies + static_cast<size_t>(std::ranges::count_if(extent.occupants, stays));
+            if (total != 0 && !fits_budget(total * donor.slots.slot_bytes, total, moves)) return false;
+            copies = total;
+            return true;
+        });
+        return run.units() != 0;
+    };
+    donor.lru.search(kReclaimVictimsTried, [this](const Block& block) { return !evictable(block); }, try_run_at);
+    return run.units() != 0 && vacate(evict_queued(run), size, moves);
 }
 
 // Take an extent from another slot size that has a surplus, or else from the one with the coldest block, if that block is

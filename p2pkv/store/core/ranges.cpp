@@ -54,6 +54,15 @@ ReservedRange Store::reserve_range(uint64_t id, KeySpan keys, double now, const 
             for (const Move& move : moves) moved_bytes += move.from->length;
             mover(moves);
         }
+        const bool has_reserved = std::ranges::find(out.results, Reserved::ok) != out.results.end();
+        if (mover && has_reserved) {
+            Moves moves;
+            moves.copied_bytes = moved_bytes;
+            std::unique_lock lock(mutex_);
+            vacate_ahead(now, moves);
+            lock.unlock();
+            if (!moves.empty()) mover(moves);
+        }
     } catch (...) {
         abort_range(out.slots.blocks);
         throw;

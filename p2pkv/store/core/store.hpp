@@ -451,6 +451,7 @@ class Store {
         return moves != nullptr && !moves->is_over_budget && !returned_share_.enabled();
     }
     bool take_surplus(SizeClass& donor, SizeClass& size, double now, Moves& moves);
+    bool take_short_run(SizeClass& donor, SizeClass& size, Moves& moves);
     bool reclaim_extent(SizeClass& size, const Block* own, double now, Moves* moves);
     bool reclaim_from(SizeClass& donor, const SizeClass& size, Moves* moves);
     // A run of whole extents and pool units, and its blocks.
@@ -471,6 +472,10 @@ class Store {
     bool fits_budget(const Window& window, const Moves& moves, bool moves_all) const;
     bool plan_or_withhold(const Window& window, SizeClass& size, Moves& moves);
     bool continue_vacating(SizeClass& size, double now, Moves* moves);
+    void vacate_ahead(double now, Moves& moves);
+    bool withhold_next_run(SizeClass& size, double now);
+    Window evict_queued(Run run);
+    Window within_budget(const Window& window, const Moves& moves) const;
     bool release_idle_runs(const SizeClass& size, const Block& own, double now);
     bool release_all_runs();
     bool plan_repacking(SizeClass& size, Moves& moves);

@@ -19,10 +19,11 @@ class Vacating(Pages):
         self.large = self.store.register(layout(5 * PAGE, model="large"))
         self.moved = []
         self.after_copy = self.moved.append
-        self.add(self.large, 8)
+        large_keys = self.add(self.large, 8)
         small_keys = self.add(self.small, SMALL_BLOCKS)
         self.store.delete_range(self.small, small_keys[::8] + small_keys[1::8])
         self.small_keys = self.store.keys(self.small, PAGES)
+        self.store.core.choose(self.large, large_keys[:1])  # without a victim, it would take a shorter run
         self.add(self.large, 1)
         assert len(self.moved) == BUDGET_PAGES
         assert self.store.count(self.large) == 8
@@ -45,9 +46,11 @@ class Vacating(Pages):
 
 def test_later_calls_finish_the_run_although_the_other_size_allocates(layout, key):
     memory = Vacating(layout, key)
-    added = memory.add(memory.small, 14)
-    memory.add(memory.large, 1)
+    added = memory.add(memory.small, 1)
     assert len(memory.moved) == 14
+    added += memory.add(memory.small, 13)
+    memory.add(memory.large, 1)
+    assert not memory.moved
     assert memory.store.count(memory.large) == 9
     assert all(memory.has(memory.small, each) for each in memory.small_keys + added)
 

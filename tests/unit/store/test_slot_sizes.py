@@ -102,7 +102,7 @@ def test_one_range_copies_about_one_extent(layout, key, how):
     memory.after_copy = moved.append
     slots, _ = memory.store.reserve_range(memory.large, [key(2_000 + i) for i in range(32)], memory.now)
     assert slots.count == 32
-    assert 0 < len(moved) < 2 * 8
+    assert 0 < len(moved) <= 2 * 8
     memory.store.check_integrity()
 
 

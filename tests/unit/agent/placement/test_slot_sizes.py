@@ -16,7 +16,7 @@ TURNS = 7
 
 @pytest.mark.parametrize(
     ("extents", "extent_pages", "attention_pages", "state_pages"),
-    [(64, 512, 48, 34), (128, 64, 10, 7), (128, 64, 7, 10)],
+    [(64, 512, 48, 34), (128, 64, 10, 7), (128, 64, 7, 10), (256, 64, 33, 47), (256, 64, 62, 59)],
 )
 async def test_growing_conversations_that_fit_keep_hitting(
     monkeypatch, extents, extent_pages, attention_pages, state_pages
