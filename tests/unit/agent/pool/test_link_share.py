@@ -56,7 +56,10 @@ class Rack(Cell):
         self.stats = self.nodes[0].pool.stats
 
     def clock(self):
-        return asyncio.get_running_loop().time()
+        try:
+            return asyncio.get_running_loop().time()
+        except RuntimeError:  # the nodes are built before the virtual time begins
+            return 0.0
 
     def _traffic(self, ignored_bytes):
         traffic = steady_reads(self.clock(), self.read_share * self.link, self.request_s)

@@ -238,7 +238,7 @@ async def test_postponed_blocks_keep_their_order_and_their_daily_allowance(monke
     )
     node.commit(KEYS[:8])
     node.demotion.stored(LAYOUT.namespace, KEYS[:8])
-    await until(lambda: not node.demotion.is_writing(LAYOUT.namespace))
+    await until(lambda: len(node.writes) >= 5 and not node.demotion.is_writing(LAYOUT.namespace))
     assert node.writes == KEYS[:5] and node.demotion.write_limit_reached
 
 
