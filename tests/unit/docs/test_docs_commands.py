@@ -6,7 +6,6 @@ import os
 import re
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
@@ -17,6 +16,8 @@ from pathlib import Path
 import pytest
 
 from p2pkv.cli.commands import COMMANDS
+from p2pkv.client.connection import Connection
+from p2pkv.errors import AgentUnavailable
 from p2pkv.launch.ports import free_ports
 from tests.unit.docs.fences import blocks
 
@@ -141,11 +142,11 @@ def agent(place: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
 
 
 def _accepts(path: str) -> bool:
-    with socket.socket(socket.AF_UNIX) as probe:
-        try:
-            probe.connect(path)
-        except OSError:
-            return False
+    """Return whether the agent answers a handshake. Its socket listens earlier."""
+    try:
+        Connection(path, name="probe", deadline=time.monotonic() + AGENT_TIMEOUT_S).close()
+    except AgentUnavailable:
+        return False
     return True
 
 

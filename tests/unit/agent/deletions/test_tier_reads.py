@@ -45,8 +45,8 @@ async def node(start, tmp_path):
 async def move_to_disk(node, keys):
     blocks = node.plane.tiers.blocks
     blocks.lower.disk.demotion.write_now(BLUE.namespace, keys)
+    await until(lambda: all(blocks.lower.disk.store.present(BLUE.namespace, keys)))
     await until(lambda: not blocks.lower.disk.demotion.is_writing(BLUE.namespace))
-    assert all(blocks.lower.disk.store.present(BLUE.namespace, keys))
     blocks.store.delete_range(BLUE.namespace, keys)
     blocks.publish()
 
