@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import resource
 from collections.abc import Iterator
@@ -89,7 +90,10 @@ def test_failed_attach_is_rejected_without_leaking_descriptors(cluster: Cluster)
             except AgentUnavailable:
                 pass
         eventually(lambda: descriptors(agent.pid) == before, why="everything is closed again")
-    assert attached and attached[0] > 2, "attaching succeeds only with enough descriptors"
+    assert all(left > 2 for left in attached), "attaching succeeds only with enough descriptors"
+    # Linux also counts all of the user's descriptors in flight against the sender's limit, those of other tests too.
+    could_not_send = os.strerror(errno.ETOOMANYREFS) in agent.log_path.read_text()
+    assert attached or could_not_send, "the last attempt reaches the handshake's last step"
 
 
 def test_region_mapping_can_be_retried_after_descriptor_exhaustion(cluster: Cluster) -> None:
