@@ -74,7 +74,8 @@ def _show(plan: dict[str, Any], labels: dict[str, str]) -> None:
         summary += f", and recompute the rest in {plan['rest_ms']:.3g} ms; full recompute: {plan['without_ms']:.3g} ms"
     print(f"{summary}\nstop reason: {plan['why_text']}")
     columns = ("shard", "group", "window_tokens", "cached_tokens", "fetch_blocks")
-    if parts := [tuple(str(part[name]) for name in columns) for part in plan["parts"]]:
+    parts = [tuple(str(part[name]) for name in columns) for part in plan["parts"]]
+    if parts:
         table([("shard", "KV group", "window", "cached tokens", "blocks to fetch"), *parts])
     runs = [
         (_name(run, labels), run["tier"], str(run["first"]), str(run["blocks"]), f"{run['ends_ms']:.3g}")

@@ -23,10 +23,12 @@ from p2pkv.types import Layout
 
 def call_checked(workers: EngineWorkers, function: Callable[..., Any], *arguments: Any) -> list[Any]:
     """Run a function of :mod:`.rpc` in every worker and return the results, or raise a worker's error."""
-    results, failures = zip(*workers.call(rpc.checked, function, *arguments), strict=True)
-    for failure in filter(None, failures):
-        raise failure
-    return list(results)
+    results = []
+    for result, failure in workers.call(rpc.checked, function, *arguments):
+        if failure is not None:
+            raise failure
+        results.append(result)
+    return results
 
 
 def attach_workers(
