@@ -121,7 +121,7 @@ def test_ranks_whose_heads_sglang_has_padded_are_not_taken_for_equal(cell, serve
     server.post("/flush_cache?timeout=30")
     tokens, info = server.generate(PROMPT)
     assert (tokens, info["cached_tokens"]) == (expected, TOKENS)
-    assert server.log.read_text().count("have different pages") == 1
+    assert server.log.read_text().count("a layer's computed pages are all zeros") == 1
 
 
 def logprobs_of(info):
