@@ -11,12 +11,12 @@ import typer
 from typer.core import TyperGroup
 
 from p2pkv.bench.fleet.layouts import Kind
+from p2pkv.bench.fleet.names import Connector
 from p2pkv.cli import benchmarks
 from p2pkv.cli.app import application
 from p2pkv.cli.durations import duration_option
 from p2pkv.cli.measuring import Check, Json, Quick, finish, interruptible, split_names
 from p2pkv.errors import InvalidArgument
-from p2pkv.launch.engine import Connector
 
 
 class _Benchmarks(TyperGroup):

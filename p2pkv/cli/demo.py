@@ -11,8 +11,8 @@ from typing import Annotated
 import msgspec
 import typer
 
+from p2pkv.bench.fleet.names import Connector
 from p2pkv.launch.cluster import Cluster
-from p2pkv.launch.engine import Connector
 
 
 def demo(

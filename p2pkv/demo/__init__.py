@@ -1,4 +1,1 @@
-"""``p2pkv demo``: share a prefix between real vLLM replicas on one machine.
-
-``run`` runs the demo, and ``report`` checks and formats its results.
-"""
+"""The generator of the demo's model, which runs in an engine's environment. The demo itself is in p2pkv-benchmarks."""

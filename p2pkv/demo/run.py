@@ -10,13 +10,14 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
+from p2pkv.bench.fleet.names import Connector
 from p2pkv.client import AgentClient
 from p2pkv.demo.report import DemoReport, PromptRun, check_targets
 from p2pkv.errors import ConfigError
 from p2pkv.launch.agent import LocalAgent
 from p2pkv.launch.cluster import Cluster, Replica, block_tokens_of, warm
 from p2pkv.launch.completions import ANSWER_TOKENS, SUFFIX_TOKENS, complete, prompt_of
-from p2pkv.launch.engine import CHUNK_TOKENS, Connector, find_vllm_python
+from p2pkv.launch.engine import CHUNK_TOKENS, find_vllm_python
 from p2pkv.launch.metrics import scrape, total
 from p2pkv.launch.model import MODEL_TOKENS_MAX, context_tokens, make_model
 from p2pkv.launch.progress import Progress, working

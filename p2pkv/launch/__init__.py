@@ -1,7 +1,7 @@
-"""Starts agents and vLLM replicas on this machine, for the demo, benchmarks, self-test, conformance kit and tests.
+"""Starts agents on this machine, for the self-test, the conformance kit, the benchmarks and the tests.
 
 * ``child`` runs a process, ``procfs`` inspects it, and ``ports`` finds ports for it.
 * ``agent`` starts an agent. Every setting has its default unless the caller passes another value.
-* ``cluster`` runs agents with vLLM replicas, which ``engine`` configures. ``model`` and ``tiny_model`` supply a model.
-* ``metrics``, ``queries`` and ``completions`` send requests to those processes. ``progress`` reports long steps.
+* ``metrics`` and ``queries`` send requests to those processes. ``progress`` reports long steps.
+* ``tiny_model`` generates a model for engines.
 """

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import enum
 import importlib.util
 import os
 import shutil
@@ -11,6 +10,7 @@ import sys
 from pathlib import Path
 from typing import Final
 
+from p2pkv.bench.fleet.names import Connector
 from p2pkv.errors import ConfigError
 
 CHUNK_TOKENS: Final = 256
@@ -25,15 +25,6 @@ IN_PROCESS_WORKER: Final = {"VLLM_ENABLE_V1_MULTIPROCESSING": "0"}
 """Makes a CPU engine run its only worker in the scheduler's process, as a GPU engine does. Otherwise each of the two
 processes busy-waits for the other, on cores that the cache needs.
 """
-
-
-class Connector(enum.StrEnum):
-    """Selects the vLLM integration that local replicas use: the offloading tier ``P2PKVTier``, or the KV connector
-    ``P2PKVConnector``.
-    """
-
-    TIER = "tier"
-    PAGES = "pages"
 
 
 def kv_transfer_config(
@@ -99,7 +90,7 @@ def find_vllm_python() -> Path:
         ConfigError: no interpreter was found, or the interpreter lacks a required module.
     """
     named = os.environ.get("P2PKV_VLLM_PYTHON")
-    environments = [Path.cwd() / ".venv-vllm", Path(__file__).resolve().parents[2] / ".venv-vllm"]
+    environments = [Path.cwd() / ".venv-vllm", Path(__file__).resolve().parents[4] / ".venv-vllm"]
     candidates = [Path(named)] if named else [environment / "bin/python" for environment in environments]
     if not named and importlib.util.find_spec("vllm"):
         candidates.append(Path(sys.executable))

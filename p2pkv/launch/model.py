@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from p2pkv import launch
 from p2pkv.config.files import TOO_DEEP, read_limited
 from p2pkv.errors import ConfigError
 from p2pkv.launch.child import Child, ProcessFailed
@@ -80,7 +81,7 @@ def make_model(
             hint="Remove the directory, or choose another one.",
             directory=directory,
         )
-    script = Path(__file__).with_name("tiny_model.py")
+    script = Path(launch.__file__).with_name("tiny_model.py")
     directory.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix=".model-", dir=directory.parent) as scratch:
         made = Path(scratch) / "model"

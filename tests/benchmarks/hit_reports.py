@@ -1,6 +1,6 @@
 """A report of `p2pkv bench hit`."""
 
-from p2pkv.launch.engine import Connector
+from p2pkv.bench.fleet.names import Connector
 from p2pkv_benchmarks.single import plans, results
 from p2pkv_benchmarks.single.plans import FAST_MBIT_S, RAW_TCP, SCALED_MBIT_S, Source
 from p2pkv_benchmarks.single.results import Case, Measurements, Sample, StepTime

@@ -5,10 +5,10 @@ from collections import Counter
 import pytest
 
 from p2pkv.bench.fleet import results
+from p2pkv.bench.fleet.names import Connector
 from p2pkv.bench.fleet.records import ResultDirectory, Sample
 from p2pkv.bench.fleet.scenarios import GENERATED
 from p2pkv.bench.fleet.workloads import Shape
-from p2pkv.launch.engine import Connector
 from p2pkv_benchmarks.fleet import lanes, run, systems
 
 SHAPE = Shape(100_000, 2_000, runs=3)

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import msgspec
 
+from p2pkv.bench.fleet.names import Connector
 from p2pkv.bench.report import make_report, write_tables
 from p2pkv.config import Config
 from p2pkv.launch.child import clean_environment
-from p2pkv.launch.engine import Connector
 from p2pkv_benchmarks import faults, fetch, stress
 from p2pkv_benchmarks.harness.agents import fleet
 from p2pkv_benchmarks.hit_rate import run as hit_rate

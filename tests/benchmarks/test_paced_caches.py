@@ -5,7 +5,7 @@ import re
 import pytest
 
 from p2pkv.bench.fleet.layouts import FULL_SIZE, Kind
-from p2pkv.launch.engine import Connector
+from p2pkv.bench.fleet.names import Connector
 from p2pkv_benchmarks.paced.caches import CACHES, Node
 from p2pkv_benchmarks.paced.engines import EngineSizes
 

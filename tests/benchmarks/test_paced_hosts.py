@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from p2pkv.bench.fleet.names import Connector
 from p2pkv.errors import InvalidArgument
-from p2pkv.launch.engine import Connector
 from p2pkv_benchmarks.harness.netns import Network
 from p2pkv_benchmarks.paced.engines import NEWEST, EngineSizes, Launcher
 from p2pkv_benchmarks.paced.nodes import Nodes, NodeSpec

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pkv.launch.engine import Connector
+from p2pkv.bench.fleet.names import Connector
 from p2pkv_benchmarks.harness import netns
 from p2pkv_benchmarks.paced.engines import NEWEST
 from p2pkv_benchmarks.single import plans, run

@@ -7,9 +7,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from p2pkv.bench.fleet.names import Connector
 from p2pkv.launch.cluster import Cluster
 from p2pkv.launch.completions import complete, prompt_of
-from p2pkv.launch.engine import Connector
 from p2pkv.launch.model import make_model
 from p2pkv.wire.causes import Cause
 from tests.cluster.agents import eventually

@@ -9,9 +9,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from p2pkv.bench.fleet.names import Connector
 from p2pkv.launch.cluster import Cluster
 from p2pkv.launch.completions import complete, prompt_of
-from p2pkv.launch.engine import IN_PROCESS_WORKER, Connector
+from p2pkv.launch.engine import IN_PROCESS_WORKER
 from p2pkv.launch.model import make_model
 from p2pkv.launch.ports import free_ports
 from p2pkv.launch.queries import query_agent

@@ -7,10 +7,11 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from p2pkv.bench.fleet.names import Connector
 from p2pkv.launch.child import Child
 from p2pkv.launch.cluster import REPLICA_S, Cluster
 from p2pkv.launch.completions import prompt_of
-from p2pkv.launch.engine import Connector, cpu_environment, engine_environment, kv_transfer_config
+from p2pkv.launch.engine import cpu_environment, engine_environment, kv_transfer_config
 from p2pkv.launch.metrics import scrape, total
 from p2pkv.launch.queries import responds_ok
 from p2pkv.scheduler.engines.load import read_load

@@ -2,9 +2,10 @@
 
 import pytest
 
+from p2pkv.bench.fleet.names import Connector
 from p2pkv.launch.cluster import Cluster
 from p2pkv.launch.completions import SUFFIX_TOKENS, prompt_of
-from p2pkv.launch.engine import IN_PROCESS_WORKER, Connector
+from p2pkv.launch.engine import IN_PROCESS_WORKER
 from p2pkv.launch.model import make_model
 from p2pkv.launch.queries import query_agent
 from tests.cluster.agents import eventually

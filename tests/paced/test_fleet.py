@@ -7,12 +7,12 @@ import pytest
 from p2pkv.bench.fleet.capacity import profile
 from p2pkv.bench.fleet.capacity import run as capacity
 from p2pkv.bench.fleet.layouts import Kind
+from p2pkv.bench.fleet.names import Connector
 from p2pkv.bench.fleet.records import ResultDirectory
 from p2pkv.bench.fleet.scenarios import GENERATED, choose
 from p2pkv.bench.fleet.sizing import Sizing
 from p2pkv.bench.fleet.workloads import Shape
 from p2pkv.errors import P2PKVError
-from p2pkv.launch.engine import Connector
 from p2pkv_benchmarks.fleet import regimes, run, systems
 from p2pkv_benchmarks.harness import netns
 

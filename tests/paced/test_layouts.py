@@ -6,7 +6,7 @@ import pytest
 
 from p2pkv.bench.fleet import client, kv
 from p2pkv.bench.fleet.layouts import FULL_SIZE, Kind
-from p2pkv.launch.engine import Connector
+from p2pkv.bench.fleet.names import Connector
 from p2pkv_benchmarks.harness import netns
 from p2pkv_benchmarks.paced import caches, engines
 from tests.paced.single_node import OUTPUT_TOKENS, PROMPT_TOKENS, ask, count, evict_from_gpu, one_node, send

@@ -7,9 +7,9 @@ import os
 import pytest
 
 from p2pkv.bench.fleet import client, kv
+from p2pkv.bench.fleet.names import Connector
 from p2pkv.bench.fleet.scenarios import Scenario
 from p2pkv.bench.fleet.workloads import Shape
-from p2pkv.launch.engine import Connector
 from p2pkv.launch.procfs import group_of
 from p2pkv_benchmarks.fleet import deployment, systems
 from p2pkv_benchmarks.harness import netns

@@ -16,10 +16,10 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from p2pkv.bench.fleet.names import Connector
 from p2pkv.bench.report import make_report, write_tables
 from p2pkv.errors import ConfigError
 from p2pkv.launch.child import ProcessFailed
-from p2pkv.launch.engine import Connector
 from tests.soak.cell import ROOT, Cell, own_mounts
 from tests.soak.claims import Record, Snapshot, after_faults, claims_of, rows_of
 from tests.soak.client import WORKLOADS

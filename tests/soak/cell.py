@@ -20,10 +20,11 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from p2pkv.bench.fleet.names import Connector
 from p2pkv.launch.agent import AGENT_S, LocalAgent
 from p2pkv.launch.child import Child, ProcessFailed
 from p2pkv.launch.cluster import Cluster, warm
-from p2pkv.launch.engine import Connector, find_vllm_python, kv_transfer_config
+from p2pkv.launch.engine import find_vllm_python, kv_transfer_config
 from p2pkv.launch.ports import free_ports
 from p2pkv.launch.progress import Progress
 from p2pkv.launch.queries import responds_ok

@@ -7,9 +7,10 @@ import subprocess
 
 import pytest
 
+from p2pkv.bench.fleet.names import Connector
 from p2pkv.launch.cluster import Cluster
 from p2pkv.launch.completions import complete, prompt_of
-from p2pkv.launch.engine import Connector, kv_transfer_config
+from p2pkv.launch.engine import kv_transfer_config
 from p2pkv.launch.queries import wait_visible
 from tests.upgrade.releases import build
 

@@ -1,7 +1,8 @@
-"""The names of systems that a report treats specially."""
+"""The names of systems that a report treats specially, and those of p2pkv's connectors."""
 
 from __future__ import annotations
 
+import enum
 from typing import Final
 
 P2PKV: Final = "p2pkv"
@@ -10,6 +11,15 @@ AGAIN: Final = ".again"
 """The suffix of a system's second measurement, which shows the benchmark's noise."""
 AT_VERSION: Final = "@"
 """Precedes the version in the name of a system that runs the baseline's p2pkv."""
+
+
+class Connector(enum.StrEnum):
+    """Selects the vLLM integration that local replicas use: the offloading tier ``P2PKVTier``, or the KV connector
+    ``P2PKVConnector``.
+    """
+
+    TIER = "tier"
+    PAGES = "pages"
 
 
 def is_rival(name: str) -> bool:

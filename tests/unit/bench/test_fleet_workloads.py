@@ -5,11 +5,11 @@ import json
 
 import pytest
 
+from p2pkv.bench.fleet.names import Connector
 from p2pkv.bench.fleet.replay import flatten
 from p2pkv.bench.fleet.scenarios import GENERATED, available, choose, scripts
 from p2pkv.bench.fleet.workloads import SUB_AGENTS, Shape, sizes
 from p2pkv.errors import InvalidArgument
-from p2pkv.launch.engine import Connector
 from p2pkv_benchmarks.fleet import run, systems
 
 SHAPE = Shape(100_000, 2_000, concurrency=4)

@@ -8,11 +8,11 @@ from types import SimpleNamespace
 
 import pytest
 
+from p2pkv.bench.fleet.names import Connector
 from p2pkv.demo.report import PromptRun
 from p2pkv.demo.run import make_report
 from p2pkv.launch import cluster
 from p2pkv.launch.cluster import Cluster
-from p2pkv.launch.engine import Connector
 from p2pkv.launch.model import kv_cache_bytes
 
 

@@ -10,12 +10,12 @@ from typing import Annotated
 import typer
 from msgspec.structs import replace
 
+from p2pkv.bench.fleet.names import Connector
 from p2pkv.bench.report import Report
 from p2pkv.cli.app import application
 from p2pkv.cli.durations import duration_option
 from p2pkv.cli.measuring import Check, Json, Quick, finish, interruptible, split_names
 from p2pkv.errors import InvalidArgument
-from p2pkv.launch.engine import Connector
 from p2pkv_benchmarks.hit_rate import Model, Routing
 from p2pkv_benchmarks.route import RouteComparison
 from p2pkv_benchmarks.single import plans

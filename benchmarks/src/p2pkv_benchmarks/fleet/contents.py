@@ -9,8 +9,8 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
+from p2pkv.bench.fleet.names import Connector
 from p2pkv.errors import InvalidArgument
-from p2pkv.launch.engine import Connector
 from p2pkv_benchmarks.paced import census
 from p2pkv_benchmarks.paced.engines import EngineSizes
 from p2pkv_benchmarks.paced.nodes import Nodes

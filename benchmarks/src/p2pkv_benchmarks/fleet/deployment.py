@@ -16,14 +16,13 @@ from pathlib import Path
 from typing import Final, Literal, NamedTuple, TypeVar
 
 from p2pkv.bench.fleet.client import Frontend
-from p2pkv.bench.fleet.names import P2PKV
+from p2pkv.bench.fleet.names import P2PKV, Connector
 from p2pkv.bench.fleet.records import Sample
 from p2pkv.bench.fleet.replay import Replay, fingerprint
 from p2pkv.bench.fleet.scenarios import Change, Hardware, Scenario, Script, scripts
 from p2pkv.bench.fleet.workloads import Shape
 from p2pkv.bench.progress import Progress
 from p2pkv.launch.child import REPLY_S, ProcessFailed
-from p2pkv.launch.engine import Connector
 from p2pkv.launch.queries import responds_ok
 from p2pkv_benchmarks.fleet.systems import System
 from p2pkv_benchmarks.harness import netns

@@ -12,7 +12,7 @@ from p2pkv.bench.fleet import pace, results
 from p2pkv.bench.fleet.capacity.regimes import Regime
 from p2pkv.bench.fleet.capacity.run import Options, Sweep
 from p2pkv.bench.fleet.capacity.run import plan as plan_sweeps
-from p2pkv.bench.fleet.names import AGAIN, P2PKV, ROUTED
+from p2pkv.bench.fleet.names import AGAIN, P2PKV, ROUTED, Connector
 from p2pkv.bench.fleet.records import ResultDirectory
 from p2pkv.bench.fleet.run import Additions, save
 from p2pkv.bench.fleet.scenarios import Hardware, Scenario
@@ -21,7 +21,6 @@ from p2pkv.bench.fleet.workloads import Shape
 from p2pkv.bench.progress import Progress
 from p2pkv.bench.report import Row, Target
 from p2pkv.errors import Unavailable
-from p2pkv.launch.engine import Connector
 from p2pkv_benchmarks.fleet import counts, lanes, schedule, systems, targets
 from p2pkv_benchmarks.fleet.deployment import Job
 from p2pkv_benchmarks.fleet.regimes import PACED, SINGLE_POINTS

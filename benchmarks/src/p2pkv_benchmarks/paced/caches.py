@@ -13,11 +13,12 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from p2pkv.bench.fleet import pace
+from p2pkv.bench.fleet.names import Connector
 from p2pkv.connectors.vllm.common import sizes
 from p2pkv.errors import InvalidArgument, Unavailable
 from p2pkv.launch.agent import agent_arguments, agent_command
 from p2pkv.launch.cluster import REPLICA_S
-from p2pkv.launch.engine import Connector, kv_transfer_config
+from p2pkv.launch.engine import kv_transfer_config
 from p2pkv.store.base import EXTENT_BYTES_MAX, EXTENTS_WANTED
 from p2pkv.store.disk_files import BLOCKS
 from p2pkv.store.disk_manifest import SLOT_BYTES_MIN

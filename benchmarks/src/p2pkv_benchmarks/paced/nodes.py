@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from p2pkv.bench.fleet import pace
+from p2pkv.bench.fleet.names import Connector
 from p2pkv.launch.child import Child, ProcessFailed
 from p2pkv.launch.cluster import REPLICA_S, SHM
-from p2pkv.launch.engine import Connector
 from p2pkv.launch.queries import query_agent, responds_ok
 from p2pkv_benchmarks.harness import netns
 from p2pkv_benchmarks.harness.netns import Network

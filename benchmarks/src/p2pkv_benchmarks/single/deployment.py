@@ -10,8 +10,9 @@ from pathlib import Path
 from typing import Final
 
 from p2pkv.bench.fleet import client, kv
+from p2pkv.bench.fleet.names import Connector
 from p2pkv.launch.child import ProcessFailed
-from p2pkv.launch.engine import CHUNK_TOKENS, Connector
+from p2pkv.launch.engine import CHUNK_TOKENS
 from p2pkv.launch.metrics import scrape, total
 from p2pkv.launch.queries import query_agent
 from p2pkv_benchmarks.harness import netns

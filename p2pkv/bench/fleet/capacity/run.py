@@ -20,13 +20,13 @@ from p2pkv.bench.fleet.capacity.regimes import COUNTS_PAUSE_FACTOR, Regime, Timi
 from p2pkv.bench.fleet.capacity.results import is_conclusive, observations
 from p2pkv.bench.fleet.capacity.users import Population
 from p2pkv.bench.fleet.client import Frontend
+from p2pkv.bench.fleet.names import Connector
 from p2pkv.bench.fleet.points import Point
 from p2pkv.bench.fleet.records import ResultDirectory
 from p2pkv.bench.fleet.sizing import HOST_OVER_GPU, Sizing
 from p2pkv.bench.fleet.workloads import Shape
 from p2pkv.bench.progress import Progress
 from p2pkv.errors import InvalidArgument
-from p2pkv.launch.engine import Connector
 
 FULL_CACHES: Final = 1 + 1 / HOST_OVER_GPU
 """The tokens that fill the host and GPU memory, over the host memory."""
