@@ -23,10 +23,10 @@ from typing import Any, Final, Self
 from benchmarks.gpu.models import MODELS, Config, tokens, write_model
 from p2pkv.launch.agent import LOOPBACK, LocalAgent
 from p2pkv.launch.child import STOP_S, Child, ProcessFailed
-from p2pkv.launch.engine import IN_PROCESS_WORKER, gpus
 from p2pkv.launch.metrics import scrape, total
 from p2pkv.launch.ports import free_ports
 from p2pkv.launch.queries import responds_ok
+from p2pkv_benchmarks.replicas.engine import IN_PROCESS_WORKER, gpus
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 GIB: Final = 1 << 30

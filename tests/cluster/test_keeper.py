@@ -22,7 +22,7 @@ from p2pkv.keeper import client, protocol, startup
 from p2pkv.keeper.client import KeptMemory
 from p2pkv.keeper.protocol import KeeperUnavailable
 from p2pkv.launch.agent import agent_arguments
-from p2pkv.launch.keeper import LocalKeeper
+from p2pkv_benchmarks.harness.keeper import LocalKeeper
 from tests.cluster.agents import AgentProcess, Cluster, eventually, state_of
 from tests.cluster.keepers import WAIT_S, KeeperProcess
 from tests.cluster.other_users import AGENT, ENGINE, SHARED, as_user

@@ -16,8 +16,8 @@ from pathlib import Path
 
 import requests
 
-from p2pkv.launch.completions import prompt_of
 from p2pkv.testing import Cell
+from p2pkv_benchmarks.replicas.completions import prompt_of
 from tests.conformance.replicas.sglang_server import LINKER, NEWEST, TIMEOUT_S, SGLangServer, write_model
 
 ROUNDS = 9

@@ -12,7 +12,7 @@ from functools import partial
 
 import pytest
 
-from p2pkv.launch.engine import find_vllm_python
+from p2pkv_benchmarks.replicas.engine import find_vllm_python
 from tests.dynamo.stack import MODEL, OVERLAY, Stack, is_network_private
 
 SHAPE = ["--layers=2", "--hidden=256", "--intermediate=512", "--heads=4", "--kv-heads=2"]

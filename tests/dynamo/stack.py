@@ -15,11 +15,11 @@ from pathlib import Path
 from typing import Any
 
 from p2pkv.launch.child import Child
-from p2pkv.launch.completions import prompt_of
-from p2pkv.launch.engine import IN_PROCESS_WORKER, cpu_environment, engine_environment
 from p2pkv.launch.metrics import scrape, total
 from p2pkv.launch.ports import free_ports
 from p2pkv.launch.queries import responds_ok, wait_visible
+from p2pkv_benchmarks.replicas.completions import prompt_of
+from p2pkv_benchmarks.replicas.engine import IN_PROCESS_WORKER, cpu_environment, engine_environment
 from tests.cluster.agents import AgentProcess, Cluster, eventually
 
 OVERLAY = Path(__file__).parents[2] / ".venv-dynamo"

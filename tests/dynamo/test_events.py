@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from p2pkv.launch.child import Child
-from p2pkv.launch.engine import IN_PROCESS_WORKER, cpu_environment, engine_environment, find_vllm_python
 from p2pkv.launch.metrics import scrape, total
 from p2pkv.launch.ports import free_ports
 from p2pkv.launch.queries import responds_ok
+from p2pkv_benchmarks.replicas.engine import IN_PROCESS_WORKER, cpu_environment, engine_environment, find_vllm_python
 from tests.dynamo.stack import BLOCK_TOKENS, CACHE_TOKENS, CONNECTOR, MODEL, START_S, new_prompt
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]

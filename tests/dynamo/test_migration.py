@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from p2pkv.launch.completions import prompt_of
+from p2pkv_benchmarks.replicas.completions import prompt_of
 
 pytestmark = pytest.mark.e2e
 

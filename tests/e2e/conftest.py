@@ -14,11 +14,11 @@ from pathlib import Path
 
 import pytest
 
-from p2pkv.demo.run import transport_used
 from p2pkv.errors import ConfigError
-from p2pkv.launch.cluster import Cluster, warm
-from p2pkv.launch.engine import find_vllm_python
-from p2pkv.launch.model import make_model
+from p2pkv_benchmarks.demo.run import transport_used
+from p2pkv_benchmarks.replicas.cluster import Cluster, warm
+from p2pkv_benchmarks.replicas.engine import find_vllm_python
+from p2pkv_benchmarks.replicas.model import make_model
 from tests.cluster.collector import Collector
 from tests.e2e.newest import LINES, start_fleet
 from tests.e2e.pair import Pair, has_nixl, pinning, say, shm_files, unused_shm_files, voice

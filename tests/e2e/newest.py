@@ -10,10 +10,10 @@ from unittest.mock import patch
 
 import pytest
 
-from p2pkv.launch.cluster import Cluster
-from p2pkv.launch.completions import complete, prompt_of
-from p2pkv.launch.model import make_model
 from p2pkv.launch.queries import wait_visible
+from p2pkv_benchmarks.replicas.cluster import Cluster
+from p2pkv_benchmarks.replicas.completions import complete, prompt_of
+from p2pkv_benchmarks.replicas.model import make_model
 from tests.cluster.agents import eventually
 from tests.e2e.pair import has_nixl, stored_blocks
 from tests.unit.docs.transfer_configs import ROOT, transfer_configs

@@ -17,13 +17,13 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from p2pkv.client import AgentClient
 from p2pkv.launch.agent import LocalAgent
-from p2pkv.launch.cluster import Cluster, Replica
-from p2pkv.launch.completions import SUFFIX_TOKENS, Completion, complete, prompt_of
-from p2pkv.launch.engine import CHUNK_TOKENS
 from p2pkv.launch.metrics import scrape, total
 from p2pkv.launch.procfs import running, shared_memory
 from p2pkv.launch.queries import query_agent, wait_visible
 from p2pkv.types import Layout
+from p2pkv_benchmarks.replicas.cluster import Cluster, Replica
+from p2pkv_benchmarks.replicas.completions import SUFFIX_TOKENS, Completion, complete, prompt_of
+from p2pkv_benchmarks.replicas.engine import CHUNK_TOKENS
 from tests.cluster.agents import eventually
 
 if TYPE_CHECKING:

@@ -6,9 +6,9 @@ import time
 from collections.abc import Callable
 
 from p2pkv.launch.agent import LocalAgent
-from p2pkv.launch.cluster import Replica
-from p2pkv.launch.completions import complete
 from p2pkv.launch.queries import query_agent
+from p2pkv_benchmarks.replicas.cluster import Replica
+from p2pkv_benchmarks.replicas.completions import complete
 from tests.e2e.pair import Pair
 
 BACK_S = 30.0

@@ -9,10 +9,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from p2pkv.launch.cluster import Replica
-from p2pkv.launch.completions import Completion, complete, prompt_of
-from p2pkv.launch.engine import CHUNK_TOKENS
 from p2pkv.launch.queries import wait_visible
+from p2pkv_benchmarks.replicas.cluster import Replica
+from p2pkv_benchmarks.replicas.completions import Completion, complete, prompt_of
+from p2pkv_benchmarks.replicas.engine import CHUNK_TOKENS
 from tests.e2e.pair import SHORT_TOKENS, Pair, engine_metric, say, tier_counters
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]

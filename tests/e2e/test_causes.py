@@ -8,10 +8,10 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from p2pkv.bench.fleet.names import Connector
-from p2pkv.launch.cluster import Cluster
-from p2pkv.launch.completions import complete, prompt_of
-from p2pkv.launch.model import make_model
 from p2pkv.wire.causes import Cause
+from p2pkv_benchmarks.replicas.cluster import Cluster
+from p2pkv_benchmarks.replicas.completions import complete, prompt_of
+from p2pkv_benchmarks.replicas.model import make_model
 from tests.cluster.agents import eventually
 from tests.e2e.pair import agent_metric, engine_metric, say
 

@@ -9,8 +9,8 @@ import urllib.request
 import numpy as np
 import pytest
 
-from p2pkv.launch.cluster import Cluster
-from p2pkv.launch.model import make_model
+from p2pkv_benchmarks.replicas.cluster import Cluster
+from p2pkv_benchmarks.replicas.model import make_model
 from tests.e2e.newest import PYTHON, README_LINE
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(900)]

@@ -9,9 +9,9 @@ import sys
 import pytest
 
 from p2pkv.cli.manifests.documents import pod_specs
-from p2pkv.launch.cluster import Cluster, Replica
-from p2pkv.launch.engine import CHUNK_TOKENS, IN_PROCESS_WORKER, cpu_environment, engine_environment
 from p2pkv.launch.ports import free_ports
+from p2pkv_benchmarks.replicas.cluster import Cluster, Replica
+from p2pkv_benchmarks.replicas.engine import CHUNK_TOKENS, IN_PROCESS_WORKER, cpu_environment, engine_environment
 from tests.e2e.pair import has_nixl
 from tests.e2e.verify import verify
 from tests.unit.cli import stacks

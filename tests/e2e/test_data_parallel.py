@@ -5,9 +5,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from p2pkv.launch.cluster import Cluster
-from p2pkv.launch.completions import prompt_of
 from p2pkv.launch.ports import free_ports
+from p2pkv_benchmarks.replicas.cluster import Cluster
+from p2pkv_benchmarks.replicas.completions import prompt_of
 from tests.cluster.agents import eventually
 from tests.e2e.pair import engine_metric
 from tests.router.process import RouterProcess, ask

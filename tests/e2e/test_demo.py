@@ -16,8 +16,8 @@ from pathlib import Path
 
 import pytest
 
-from p2pkv.demo.run import make_report, measure_run, transport_used
-from p2pkv.launch.engine import CHUNK_TOKENS
+from p2pkv_benchmarks.demo.run import make_report, measure_run, transport_used
+from p2pkv_benchmarks.replicas.engine import CHUNK_TOKENS
 from tests.e2e.pair import Pair, has_nixl, say, shm_files, unused_shm_files
 from tests.unit.docs.transfer_configs import transfer_configs
 

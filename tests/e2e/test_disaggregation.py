@@ -11,11 +11,11 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from p2pkv.client import AgentClient
-from p2pkv.launch.cluster import Cluster
-from p2pkv.launch.completions import complete, prompt_of
-from p2pkv.launch.engine import kv_transfer_config
 from p2pkv.launch.metrics import scrape, total
 from p2pkv.launch.ports import free_ports
+from p2pkv_benchmarks.replicas.cluster import Cluster
+from p2pkv_benchmarks.replicas.completions import complete, prompt_of
+from p2pkv_benchmarks.replicas.engine import kv_transfer_config
 from tests.cluster.agents import eventually
 from tests.e2e.pair import engine_metric, has_nixl, reset_caches, stored_blocks
 from tests.router.engines import Engine

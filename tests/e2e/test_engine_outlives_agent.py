@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from p2pkv.launch.completions import complete
+from p2pkv_benchmarks.replicas.completions import complete
 from tests.e2e.pair import Pair, say
 from tests.e2e.reconnection import engine_is_back, wait
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pkv.launch.model import make_model
+from p2pkv_benchmarks.replicas.model import make_model
 from tests.e2e import newest
 from tests.unit.docs.fences import blocks
 

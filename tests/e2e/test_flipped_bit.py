@@ -13,10 +13,10 @@ import xxhash
 from p2pkv.client import AgentClient
 from p2pkv.index.vllm_hashes import VllmHasher
 from p2pkv.launch.agent import LocalAgent
-from p2pkv.launch.completions import complete
-from p2pkv.launch.engine import CHUNK_TOKENS
 from p2pkv.launch.queries import query_agent
 from p2pkv.types import Layout
+from p2pkv_benchmarks.replicas.completions import complete
+from p2pkv_benchmarks.replicas.engine import CHUNK_TOKENS
 from tests.e2e.pair import Pair, agent_metric, engine_metric, say
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]

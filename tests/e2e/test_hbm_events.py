@@ -15,7 +15,7 @@ import pytest
 import zmq
 
 from p2pkv.bench.fleet.names import Connector
-from p2pkv.launch.engine import CHUNK_TOKENS, cpu_environment, engine_environment, kv_transfer_config
+from p2pkv_benchmarks.replicas.engine import CHUNK_TOKENS, cpu_environment, engine_environment, kv_transfer_config
 from tests.cluster.agents import AgentProcess, Cluster, eventually
 from tests.cluster.kv_consumer import Consumer
 from tests.e2e.pair import say

@@ -6,8 +6,8 @@ import pytest
 
 from p2pkv.bench.fleet.names import Connector
 from p2pkv.client import AgentClient
-from p2pkv.launch.cluster import Cluster
-from p2pkv.launch.completions import complete, prompt_of
+from p2pkv_benchmarks.replicas.cluster import Cluster
+from p2pkv_benchmarks.replicas.completions import complete, prompt_of
 from tests.cluster.agents import eventually
 from tests.e2e.hybrid_settings import BLOCK_TOKENS, BLOCKS, FLAGS, PREFIX_TOKENS, STATE_GROUPS
 from tests.e2e.pair import (

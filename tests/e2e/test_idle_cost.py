@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from p2pkv.launch.completions import complete
 from p2pkv_benchmarks.harness.procfs import descendants, process_seconds
+from p2pkv_benchmarks.replicas.completions import complete
 from tests.e2e.pair import Pair, say
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(600)]

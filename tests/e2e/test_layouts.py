@@ -4,11 +4,11 @@ import pytest
 
 from p2pkv.bench.fleet.names import Connector
 from p2pkv.connectors.link.agent_metric import reported_layout
-from p2pkv.launch.cluster import Cluster
-from p2pkv.launch.completions import SUFFIX_TOKENS, complete, prompt_of
-from p2pkv.launch.engine import IN_PROCESS_WORKER
-from p2pkv.launch.model import make_model
 from p2pkv.launch.queries import query_agent
+from p2pkv_benchmarks.replicas.cluster import Cluster
+from p2pkv_benchmarks.replicas.completions import SUFFIX_TOKENS, complete, prompt_of
+from p2pkv_benchmarks.replicas.engine import IN_PROCESS_WORKER
+from p2pkv_benchmarks.replicas.model import make_model
 from tests.cluster.agents import eventually
 from tests.e2e.pair import engine_metric, stored_blocks
 

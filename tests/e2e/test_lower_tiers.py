@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from p2pkv.launch.cluster import warm
-from p2pkv.launch.completions import Completion, complete
-from p2pkv.launch.engine import CHUNK_TOKENS
 from p2pkv.launch.queries import query_agent
+from p2pkv_benchmarks.replicas.cluster import warm
+from p2pkv_benchmarks.replicas.completions import Completion, complete
+from p2pkv_benchmarks.replicas.engine import CHUNK_TOKENS
 from tests.e2e.pair import Pair, agent_metric, pinning, say
 from tests.e2e.reconnection import engine_is_back, wait
 from tests.storage.servers import BUCKET, RedisServer, s3_server

@@ -11,8 +11,8 @@ import subprocess
 import pytest
 
 from p2pkv.bench.fleet.names import Connector
-from p2pkv.launch.cluster import Cluster
-from p2pkv.launch.completions import complete, prompt_of
+from p2pkv_benchmarks.replicas.cluster import Cluster
+from p2pkv_benchmarks.replicas.completions import complete, prompt_of
 from tests.cluster.agents import eventually
 from tests.e2e.pair import agent_metric, matched_tokens
 

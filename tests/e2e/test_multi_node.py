@@ -10,12 +10,12 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from p2pkv.bench.fleet.names import Connector
-from p2pkv.launch.cluster import Cluster
-from p2pkv.launch.completions import complete, prompt_of
-from p2pkv.launch.engine import IN_PROCESS_WORKER
-from p2pkv.launch.model import make_model
 from p2pkv.launch.ports import free_ports
 from p2pkv.launch.queries import query_agent
+from p2pkv_benchmarks.replicas.cluster import Cluster
+from p2pkv_benchmarks.replicas.completions import complete, prompt_of
+from p2pkv_benchmarks.replicas.engine import IN_PROCESS_WORKER
+from p2pkv_benchmarks.replicas.model import make_model
 from tests.cluster import agents, switched_agent
 from tests.cluster.agents import eventually
 from tests.e2e import one_head

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from p2pkv.launch.completions import complete, prompt_of
 from p2pkv.launch.queries import query_agent
+from p2pkv_benchmarks.replicas.completions import complete, prompt_of
 from tests.cluster.agents import eventually
 from tests.e2e.newest import TOKENS, VERSION, compute_on_a
 from tests.e2e.pair import engine_metric, reset_caches, say

@@ -18,11 +18,11 @@ from statistics import median
 
 import pytest
 
-from p2pkv.launch.cluster import Cluster
-from p2pkv.launch.completions import complete, prompt_of
-from p2pkv.launch.keeper import LocalKeeper
 from p2pkv.launch.ports import free_ports
 from p2pkv.launch.queries import query_agent, wait_visible
+from p2pkv_benchmarks.harness.keeper import LocalKeeper
+from p2pkv_benchmarks.replicas.cluster import Cluster
+from p2pkv_benchmarks.replicas.completions import complete, prompt_of
 from tests.cluster.agents import eventually
 from tests.e2e.pair import agent_metric, engine_metric, has_nixl, pinning, reset_caches, say
 from tests.pages.restarts import ADOPTED, FENCED

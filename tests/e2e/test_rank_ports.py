@@ -9,12 +9,12 @@ import pytest
 
 from p2pkv.bench.fleet.names import Connector
 from p2pkv.launch.child import Child
-from p2pkv.launch.cluster import REPLICA_S, Cluster
-from p2pkv.launch.completions import prompt_of
-from p2pkv.launch.engine import cpu_environment, engine_environment, kv_transfer_config
 from p2pkv.launch.metrics import scrape, total
 from p2pkv.launch.queries import responds_ok
 from p2pkv.scheduler.engines.load import read_load
+from p2pkv_benchmarks.replicas.cluster import REPLICA_S, Cluster
+from p2pkv_benchmarks.replicas.completions import prompt_of
+from p2pkv_benchmarks.replicas.engine import cpu_environment, engine_environment, kv_transfer_config
 from tests.cluster.agents import eventually
 from tests.router.ports import consecutive_ports
 from tests.router.process import RouterProcess, ask

@@ -3,11 +3,11 @@
 import pytest
 
 from p2pkv.bench.fleet.names import Connector
-from p2pkv.launch.cluster import Cluster
-from p2pkv.launch.completions import SUFFIX_TOKENS, prompt_of
-from p2pkv.launch.engine import IN_PROCESS_WORKER
-from p2pkv.launch.model import make_model
 from p2pkv.launch.queries import query_agent
+from p2pkv_benchmarks.replicas.cluster import Cluster
+from p2pkv_benchmarks.replicas.completions import SUFFIX_TOKENS, prompt_of
+from p2pkv_benchmarks.replicas.engine import IN_PROCESS_WORKER
+from p2pkv_benchmarks.replicas.model import make_model
 from tests.cluster.agents import eventually
 from tests.e2e.one_head import PROMPT_BYTES, ROUNDING, SHAPE, TOKENS, answer
 from tests.e2e.pair import agent_metric, engine_metric, reset_caches

@@ -8,7 +8,7 @@ import time
 import pytest
 
 from p2pkv.launch.agent import LocalAgent
-from p2pkv.launch.completions import complete
+from p2pkv_benchmarks.replicas.completions import complete
 from tests.cluster.agents import Cluster, eventually
 from tests.e2e.pair import Pair, say
 

@@ -9,9 +9,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from p2pkv.launch.completions import complete, prompt_of
 from p2pkv.launch.metrics import scrape, total
 from p2pkv.launch.queries import wait_visible
+from p2pkv_benchmarks.replicas.completions import complete, prompt_of
 from tests.cluster.agents import eventually
 from tests.e2e.completions import ask
 from tests.e2e.pair import SHORT_TOKENS, Pair, agent_metric, say

@@ -10,10 +10,10 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from p2pkv.launch.cluster import Replica, warm
-from p2pkv.launch.engine import CHUNK_TOKENS
 from p2pkv.launch.metrics import scrape, total
 from p2pkv.launch.queries import wait_visible
+from p2pkv_benchmarks.replicas.cluster import Replica, warm
+from p2pkv_benchmarks.replicas.engine import CHUNK_TOKENS
 from tests.cluster.agents import eventually
 from tests.e2e.pair import Pair, agent_metric, engine_metric, pinning, say
 from tests.router.envoy import EnvoyProcess

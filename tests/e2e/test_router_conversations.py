@@ -10,9 +10,9 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from p2pkv.launch.engine import CHUNK_TOKENS
 from p2pkv.launch.metrics import scrape, total
 from p2pkv.launch.queries import query_agent
+from p2pkv_benchmarks.replicas.engine import CHUNK_TOKENS
 from tests.cluster.agents import eventually
 from tests.e2e.pair import Pair, say
 from tests.router.process import RouterProcess, ask

@@ -4,9 +4,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from p2pkv.launch.cluster import Cluster
 from p2pkv.launch.metrics import scrape, total
 from p2pkv.launch.queries import responds_ok
+from p2pkv_benchmarks.replicas.cluster import Cluster
 from tests.cluster.agents import eventually
 from tests.conformance.replicas.sglang_server import SGLangServer, is_installed, write_model
 from tests.router.engines import Engine

@@ -6,8 +6,8 @@ import statistics
 
 import pytest
 
-from p2pkv.launch.completions import complete
 from p2pkv.launch.metrics import scrape, total
+from p2pkv_benchmarks.replicas.completions import complete
 from tests.e2e.pair import SHORT_TOKENS, Pair, say
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(600)]

@@ -16,12 +16,12 @@ import urllib.request
 
 import pytest
 
-from p2pkv.launch.cluster import Cluster
-from p2pkv.launch.completions import complete, prompt_of
-from p2pkv.launch.engine import API_SERVER
-from p2pkv.launch.model import make_model
 from p2pkv.launch.ports import free_ports
 from p2pkv.launch.queries import query_agent
+from p2pkv_benchmarks.replicas.cluster import Cluster
+from p2pkv_benchmarks.replicas.completions import complete, prompt_of
+from p2pkv_benchmarks.replicas.engine import API_SERVER
+from p2pkv_benchmarks.replicas.model import make_model
 from tests.cluster import agents, switched_agent
 from tests.cluster.agents import eventually
 from tests.e2e import newest

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from p2pkv.launch.cluster import Cluster
-from p2pkv.launch.completions import complete, prompt_of
-from p2pkv.launch.model import make_model
 from p2pkv.launch.queries import query_agent
+from p2pkv_benchmarks.replicas.cluster import Cluster
+from p2pkv_benchmarks.replicas.completions import complete, prompt_of
+from p2pkv_benchmarks.replicas.model import make_model
 from tests.cluster.agents import eventually
 from tests.e2e.newest import PYTHON, README_LINE, VARIABLES
 from tests.e2e.pair import engine_metric, post, reset_caches

@@ -6,7 +6,7 @@ from p2pkv.cli.verification.run import verify_pair
 from p2pkv.cli.verification.server import Server
 from p2pkv.cli.verification.vllm import VllmEngine
 from p2pkv.client import AgentClient
-from p2pkv.launch.engine import CHUNK_TOKENS
+from p2pkv_benchmarks.replicas.engine import CHUNK_TOKENS
 from tests.cluster.agents import eventually
 from tests.e2e.pair import delete_blocks, stored_blocks
 from tests.e2e.verify import verify

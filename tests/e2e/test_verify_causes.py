@@ -13,11 +13,11 @@ from p2pkv.bench.fleet.names import Connector
 from p2pkv.cli.verification.server import Server
 from p2pkv.cli.verification.vllm import VllmEngine
 from p2pkv.errors import InvalidArgument
-from p2pkv.launch.cluster import Cluster
-from p2pkv.launch.completions import prompt_of
-from p2pkv.launch.engine import IN_PROCESS_WORKER
-from p2pkv.launch.model import make_model
 from p2pkv.launch.queries import responds_ok
+from p2pkv_benchmarks.replicas.cluster import Cluster
+from p2pkv_benchmarks.replicas.completions import prompt_of
+from p2pkv_benchmarks.replicas.engine import IN_PROCESS_WORKER
+from p2pkv_benchmarks.replicas.model import make_model
 from tests.cluster.agents import eventually
 from tests.e2e.verify import verify
 

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import yaml
 
-from p2pkv.launch.engine import cpu_environment, engine_environment, find_vllm_python
-from p2pkv.launch.model import make_model
+from p2pkv_benchmarks.replicas.engine import cpu_environment, engine_environment, find_vllm_python
+from p2pkv_benchmarks.replicas.model import make_model
 from tests.helm.charts import ROOT, one
 
 SMALL = ["--served-model-name=demo", "--dtype=float32", "--enforce-eager", "--max-model-len=4096", "--max-num-seqs=4"]

@@ -23,11 +23,11 @@ from typing import Any, NamedTuple
 from p2pkv.bench.fleet.names import Connector
 from p2pkv.launch.agent import AGENT_S, LocalAgent
 from p2pkv.launch.child import Child, ProcessFailed
-from p2pkv.launch.cluster import Cluster, warm
-from p2pkv.launch.engine import find_vllm_python, kv_transfer_config
 from p2pkv.launch.ports import free_ports
 from p2pkv.launch.progress import Progress
 from p2pkv.launch.queries import responds_ok
+from p2pkv_benchmarks.replicas.cluster import Cluster, warm
+from p2pkv_benchmarks.replicas.engine import find_vllm_python, kv_transfer_config
 from tests.router.engines import Engine
 
 ROOT = Path(__file__).resolve().parents[2]

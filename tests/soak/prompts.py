@@ -11,8 +11,8 @@ import time
 from collections import Counter, deque
 
 from p2pkv.launch.child import ProcessFailed
-from p2pkv.launch.completions import SUFFIX_TOKENS, complete, prompt_of
-from p2pkv.launch.engine import CHUNK_TOKENS
+from p2pkv_benchmarks.replicas.completions import SUFFIX_TOKENS, complete, prompt_of
+from p2pkv_benchmarks.replicas.engine import CHUNK_TOKENS
 from tests.e2e.completions import ask as ask_engine
 from tests.router.process import ask
 from tests.soak.cell import Cell

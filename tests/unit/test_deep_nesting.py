@@ -10,8 +10,8 @@ from p2pkv.config import load
 from p2pkv.connectors.identity.files import hub
 from p2pkv.connectors.identity.weights import tensors_of
 from p2pkv.errors import ConfigError
-from p2pkv.launch.model import token_bytes
 from p2pkv.scheduler.policy.config_file import read_policy
+from p2pkv_benchmarks.replicas.model import token_bytes
 from tests.nesting import QUICK_DEPTHS, nested_values
 
 pytestmark = [pytest.mark.deep]

@@ -8,10 +8,10 @@ import subprocess
 import pytest
 
 from p2pkv.bench.fleet.names import Connector
-from p2pkv.launch.cluster import Cluster
-from p2pkv.launch.completions import complete, prompt_of
-from p2pkv.launch.engine import kv_transfer_config
 from p2pkv.launch.queries import wait_visible
+from p2pkv_benchmarks.replicas.cluster import Cluster
+from p2pkv_benchmarks.replicas.completions import complete, prompt_of
+from p2pkv_benchmarks.replicas.engine import kv_transfer_config
 from tests.upgrade.releases import build
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1200)]

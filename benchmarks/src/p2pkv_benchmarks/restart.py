@@ -20,9 +20,9 @@ from p2pkv.bench.progress import Progress
 from p2pkv.bench.report import Report, Row, Target, at_least, at_most
 from p2pkv.client import Cache
 from p2pkv.launch.agent import LocalAgent
-from p2pkv.launch.keeper import LocalKeeper
 from p2pkv_benchmarks.harness import goals
 from p2pkv_benchmarks.harness.agents import OVER_TCP, Fleet, fleet, layout_of, put_all
+from p2pkv_benchmarks.harness.keeper import LocalKeeper
 from p2pkv_benchmarks.harness.procfs import process_seconds
 
 PROMPTS: Final = 1000

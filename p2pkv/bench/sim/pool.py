@@ -31,7 +31,6 @@ from p2pkv.agent.tiers.lower_tiers import LowerTiers
 from p2pkv.bench.progress import Progress
 from p2pkv.bench.report import Report, make_report, rounded
 from p2pkv.bench.sim.cache import CacheRow, distinct_blocks
-from p2pkv.bench.sim.hybrid import HybridRequest
 from p2pkv.bench.sim.store_replay import LAYOUT
 from p2pkv.bench.trace import Request
 from p2pkv.fetch.plan import Source
@@ -47,6 +46,7 @@ from p2pkv.store.quotas import Quotas
 from p2pkv.types import CHECKSUM_BYTES, Layout, Tier
 from p2pkv.wire.causes import EVICTION_AGES_S
 from p2pkv.wire.protect import Protect
+from p2pkv_benchmarks.sim.hybrid import HybridRequest
 
 NODES_MAX: Final = 256
 SETTLE_S: Final = 1e-4

@@ -12,13 +12,13 @@ import pytest
 import requests
 
 from p2pkv.launch.child import Child
-from p2pkv.launch.cluster import Cluster
-from p2pkv.launch.completions import complete, prompt_of
-from p2pkv.launch.engine import IN_PROCESS_WORKER, cpu_environment, engine_environment
 from p2pkv.launch.ports import free_ports
 from p2pkv.launch.queries import responds_ok
 from p2pkv.scheduler.engines.load import read_load
 from p2pkv.testing.cell import metric, wait_until
+from p2pkv_benchmarks.replicas.cluster import Cluster
+from p2pkv_benchmarks.replicas.completions import complete, prompt_of
+from p2pkv_benchmarks.replicas.engine import IN_PROCESS_WORKER, cpu_environment, engine_environment
 from tests.conformance.replicas.sglang_server import ON_CPU
 
 pytestmark = pytest.mark.timeout(900)

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from p2pkv.launch.completions import prompt_of
+from p2pkv_benchmarks.replicas.completions import prompt_of
 from tests.cluster.admin_api import OPERATOR
 from tests.cluster.agents import Cluster, eventually
 from tests.conformance.replicas.sglang import __version__

@@ -9,9 +9,9 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from p2pkv.launch.completions import prompt_of
 from p2pkv.launch.ports import free_ports
 from p2pkv.testing.cell import metric, wait_until
+from p2pkv_benchmarks.replicas.completions import prompt_of
 from tests.conformance.replicas.sglang import BEFORE_1_0
 from tests.conformance.replicas.sglang_server import LINKER, ROOT, SGLangServer, write_model
 

@@ -14,8 +14,8 @@ import requests
 import torch
 import transformers
 
-from p2pkv.launch.completions import prompt_of
 from p2pkv.testing.cell import metric, wait_until
+from p2pkv_benchmarks.replicas.completions import prompt_of
 from tests.conformance.replicas.sglang import BEFORE_1_0, __version__
 from tests.conformance.replicas.sglang_server import LINKER, SGLangServer, write_model
 

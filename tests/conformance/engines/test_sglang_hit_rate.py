@@ -6,10 +6,10 @@ from collections import Counter
 import pytest
 
 from p2pkv.connectors.link.verify_reports import SALT_PREFIX
-from p2pkv.launch.completions import prompt_of
 from p2pkv.launch.queries import query_agent, responds_ok
 from p2pkv.testing import Cell
 from p2pkv.testing.cell import metric, wait_until
+from p2pkv_benchmarks.replicas.completions import prompt_of
 from tests.conformance.replicas.sglang import __version__
 from tests.conformance.replicas.sglang_server import HICACHE, LINKER, SGLangServer, write_model
 

@@ -7,8 +7,8 @@ import random
 import pytest
 import requests
 
-from p2pkv.launch.completions import prompt_of
 from p2pkv.testing.cell import metric, wait_until
+from p2pkv_benchmarks.replicas.completions import prompt_of
 from tests.conformance.replicas.sglang import __version__
 from tests.conformance.replicas.sglang_server import LINKER, NEWEST, SGLangServer, write_model
 from tests.models import catalog

@@ -8,9 +8,9 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from p2pkv.launch.completions import prompt_of
 from p2pkv.launch.queries import responds_ok
 from p2pkv.testing.cell import metric, wait_until
+from p2pkv_benchmarks.replicas.completions import prompt_of
 from tests.conformance.replicas.sglang import __version__
 from tests.conformance.replicas.sglang_server import HICACHE, LINKER, SGLangServer, write_model
 

@@ -15,10 +15,10 @@ from p2pkv.cli import main
 from p2pkv.cli.ops.support_bundle import secrets
 from p2pkv.config import Config, Http
 from p2pkv.errors import ConfigError, InvalidArgument
-from p2pkv.launch.model import token_bytes
 from p2pkv.scheduler.engines.client import EngineClient
 from p2pkv.scheduler.policy.config_file import read_policy
 from p2pkv.store.shared.urls import open_backend
+from p2pkv_benchmarks.replicas.model import token_bytes
 
 DEEP = "[" * 100_000 + "]" * 100_000
 LONG = "9" * 100_000

@@ -9,11 +9,11 @@ from types import SimpleNamespace
 import pytest
 
 from p2pkv.bench.fleet.names import Connector
-from p2pkv.demo.report import PromptRun
-from p2pkv.demo.run import make_report
-from p2pkv.launch import cluster
-from p2pkv.launch.cluster import Cluster
-from p2pkv.launch.model import kv_cache_bytes
+from p2pkv_benchmarks.demo.report import PromptRun
+from p2pkv_benchmarks.demo.run import make_report
+from p2pkv_benchmarks.replicas import cluster
+from p2pkv_benchmarks.replicas.cluster import Cluster
+from p2pkv_benchmarks.replicas.model import kv_cache_bytes
 
 
 @pytest.mark.parametrize("connector", Connector)

@@ -8,9 +8,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from p2pkv.demo.conclusion import conclusion
-from p2pkv.demo.report import PromptRun, table
-from p2pkv.demo.run import make_report
+from p2pkv_benchmarks.demo.conclusion import conclusion
+from p2pkv_benchmarks.demo.report import PromptRun, table
+from p2pkv_benchmarks.demo.run import make_report
 
 PREFIX_TOKENS = 4096
 

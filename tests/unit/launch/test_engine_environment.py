@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from p2pkv.errors import ConfigError
-from p2pkv.launch import engine
-from p2pkv.launch.engine import find_vllm_python
+from p2pkv_benchmarks.replicas import engine
+from p2pkv_benchmarks.replicas.engine import find_vllm_python
 
 
 @pytest.fixture(autouse=True)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pkv.launch.model import MODEL_TOKENS_MAX, context_tokens, make_model
+from p2pkv_benchmarks.replicas.model import MODEL_TOKENS_MAX, context_tokens, make_model
 
 
 @pytest.mark.parametrize(

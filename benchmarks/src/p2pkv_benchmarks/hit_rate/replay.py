@@ -10,7 +10,6 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from p2pkv.bench.sim.hybrid import MODELS, HybridRequest
 from p2pkv.bench.trace import Request, session_of
 from p2pkv.client import AgentClient, Cache
 from p2pkv.errors import P2PKVError
@@ -20,6 +19,7 @@ from p2pkv.wire.curve import CapacityCurve
 from p2pkv.wire.engine import Matched, MatchKeys
 from p2pkv_benchmarks.harness.agents import fleet, layout_of, wait_until
 from p2pkv_benchmarks.hit_rate import Model, Routing
+from p2pkv_benchmarks.sim.hybrid import MODELS, HybridRequest
 
 BLOCK_BYTES: Final = 4096
 EXTENT_BLOCKS: Final = 16

@@ -17,8 +17,6 @@ from p2pkv.bench.fleet.names import Connector
 from p2pkv.connectors.vllm.common import sizes
 from p2pkv.errors import InvalidArgument, Unavailable
 from p2pkv.launch.agent import agent_arguments, agent_command
-from p2pkv.launch.cluster import REPLICA_S
-from p2pkv.launch.engine import kv_transfer_config
 from p2pkv.store.base import EXTENT_BYTES_MAX, EXTENTS_WANTED
 from p2pkv.store.disk_files import BLOCKS
 from p2pkv.store.disk_manifest import SLOT_BYTES_MIN
@@ -26,6 +24,8 @@ from p2pkv_benchmarks.harness.raw_nixl import NETWORK
 from p2pkv_benchmarks.paced import kv_events, mooncake_events, scaled_cli
 from p2pkv_benchmarks.paced.engines import NEWEST, OLDEST, EngineSizes, Vllm, find_python
 from p2pkv_benchmarks.paced.ssd import Ssd
+from p2pkv_benchmarks.replicas.cluster import REPLICA_S
+from p2pkv_benchmarks.replicas.engine import kv_transfer_config
 
 COORDINATOR_PORT: Final = 7000
 PEER_PORT: Final = 7001

@@ -20,11 +20,11 @@ from p2pkv.bench.fleet.kv import FIRST_ID, WORDS
 from p2pkv.bench.fleet.layouts import DENSE, Layout
 from p2pkv.errors import ConfigError
 from p2pkv.launch.child import REPLY_S, Child, LineReader, log_tail
-from p2pkv.launch.cluster import REPLICA_S
-from p2pkv.launch.engine import IN_PROCESS_WORKER, engine_environment
 from p2pkv.launch.procfs import group_of
 from p2pkv_benchmarks.harness.baseline import Baseline
 from p2pkv_benchmarks.paced import ssd
+from p2pkv_benchmarks.replicas.cluster import REPLICA_S
+from p2pkv_benchmarks.replicas.engine import IN_PROCESS_WORKER, engine_environment
 
 MODEL_NAME: Final = "bench"
 VARIABLES: Final = {

@@ -28,10 +28,10 @@ from unittest.mock import patch
 import msgspec
 
 from p2pkv.bench.fleet import pace
-from p2pkv.launch.engine import API_SERVER
 from p2pkv_benchmarks.harness import netns
 from p2pkv_benchmarks.paced import census
 from p2pkv_benchmarks.paced.engines import Launch
+from p2pkv_benchmarks.replicas.engine import API_SERVER
 
 HOLD_S: Final = 0.25
 IDLE_POLL_S: Final = 0.005

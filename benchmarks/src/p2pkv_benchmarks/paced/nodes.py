@@ -15,7 +15,6 @@ from typing import Any, Final, NamedTuple
 from p2pkv.bench.fleet import pace
 from p2pkv.bench.fleet.names import Connector
 from p2pkv.launch.child import Child, ProcessFailed
-from p2pkv.launch.cluster import REPLICA_S, SHM
 from p2pkv.launch.queries import query_agent, responds_ok
 from p2pkv_benchmarks.harness import netns
 from p2pkv_benchmarks.harness.netns import Network
@@ -24,6 +23,7 @@ from p2pkv_benchmarks.paced import kv_events, ranks
 from p2pkv_benchmarks.paced.caches import CACHE_URL, CACHES, COORDINATOR_PORT, Node, Setup
 from p2pkv_benchmarks.paced.engines import EngineSizes, Launch, Launcher, PacedEngine, write_model
 from p2pkv_benchmarks.paced.ssd import Ssd
+from p2pkv_benchmarks.replicas.cluster import REPLICA_S, SHM
 
 ENGINE_PORT: Final = 8000
 POLL_S: Final = 0.1

@@ -12,13 +12,13 @@ from typing import Final
 from p2pkv.bench.fleet import client, kv
 from p2pkv.bench.fleet.names import Connector
 from p2pkv.launch.child import ProcessFailed
-from p2pkv.launch.engine import CHUNK_TOKENS
 from p2pkv.launch.metrics import scrape, total
 from p2pkv.launch.queries import query_agent
 from p2pkv_benchmarks.harness import netns
 from p2pkv_benchmarks.paced.caches import CACHE_HTTP_PORT
 from p2pkv_benchmarks.paced.engines import MODEL_NAME, EngineSizes
 from p2pkv_benchmarks.paced.nodes import Nodes, NodeSpec
+from p2pkv_benchmarks.replicas.engine import CHUNK_TOKENS
 from p2pkv_benchmarks.single.plans import OWN, STORAGE, TOKEN_BYTES, Plan, Source, System
 
 BLOCK_TOKENS: Final = 64

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from p2pkv.bench.fleet import pace
 from p2pkv.bench.fleet.names import Connector
-from p2pkv.launch.engine import CHUNK_TOKENS
+from p2pkv_benchmarks.replicas.engine import CHUNK_TOKENS
 
 TOKEN_BYTES: Final = 256
 SCALED_MBIT_S: Final = pace.link_bits_per_s(TOKEN_BYTES) / 1e6

@@ -5,10 +5,10 @@ import math
 import pytest
 
 from p2pkv.bench.sim import pool
-from p2pkv.bench.sim.hybrid import with_states
 from p2pkv.bench.sim.store_replay import LAYOUT
 from p2pkv.store.base import PAGE_BYTES
 from p2pkv.store.dram import DramStore
+from p2pkv_benchmarks.sim.hybrid import with_states
 from tests.unit.agent.pool.hybrid_nodes import serve, short_of_memory
 
 TURNS = 7

@@ -7,11 +7,11 @@ import pytest
 from p2pkv.agent.placement.checkpoint_plan import CachedPrefix
 from p2pkv.agent.placement.disk_checkpoints import DiskCheckpoints
 from p2pkv.agent.tiers import arrivals, disk, tier_order
-from p2pkv.bench.sim.hybrid import HybridRequest, with_states
 from p2pkv.client import AgentClient
 from p2pkv.config.settings import Disk, Store
 from p2pkv.index.chain import Chain
 from p2pkv.index.prompt_order import PromptOrder
+from p2pkv_benchmarks.sim.hybrid import HybridRequest, with_states
 from tests.cluster.agents import make_layout, until
 from tests.cluster.blocks import new_keys
 from tests.unit.agent.nodes import PATIENCE_S

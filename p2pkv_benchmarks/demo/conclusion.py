@@ -5,7 +5,7 @@ from __future__ import annotations
 import statistics
 from typing import Final
 
-from p2pkv.demo.report import DemoReport, first_tokens
+from p2pkv_benchmarks.demo.report import DemoReport, first_tokens
 
 FAILURES: Final = {
     "demo.tokens_differ": "The output differed for {value:.0f} of {prompts} prompts. Please report this as a bug.",

@@ -12,16 +12,16 @@ from typing import Final
 
 from p2pkv.bench.fleet.names import Connector
 from p2pkv.client import AgentClient
-from p2pkv.demo.report import DemoReport, PromptRun, check_targets
 from p2pkv.errors import ConfigError
 from p2pkv.launch.agent import LocalAgent
-from p2pkv.launch.cluster import Cluster, Replica, block_tokens_of, warm
-from p2pkv.launch.completions import ANSWER_TOKENS, SUFFIX_TOKENS, complete, prompt_of
-from p2pkv.launch.engine import CHUNK_TOKENS, find_vllm_python
 from p2pkv.launch.metrics import scrape, total
-from p2pkv.launch.model import MODEL_TOKENS_MAX, context_tokens, make_model
 from p2pkv.launch.progress import Progress, working
 from p2pkv.launch.queries import query_agent, wait_visible
+from p2pkv_benchmarks.demo.report import DemoReport, PromptRun, check_targets
+from p2pkv_benchmarks.replicas.cluster import Cluster, Replica, block_tokens_of, warm
+from p2pkv_benchmarks.replicas.completions import ANSWER_TOKENS, SUFFIX_TOKENS, complete, prompt_of
+from p2pkv_benchmarks.replicas.engine import CHUNK_TOKENS, find_vllm_python
+from p2pkv_benchmarks.replicas.model import MODEL_TOKENS_MAX, context_tokens, make_model
 
 PROMPT_TOKENS_MAX: Final = MODEL_TOKENS_MAX - SUFFIX_TOKENS - ANSWER_TOKENS
 WARM_BYTES: Final = 1 << 30

@@ -17,12 +17,19 @@ from typing import Final
 from p2pkv.bench.fleet.names import Connector
 from p2pkv.launch.agent import LOOPBACK, LocalAgent, agent_arguments
 from p2pkv.launch.child import Child
-from p2pkv.launch.completions import complete, prompt_of
-from p2pkv.launch.engine import API_SERVER, CHUNK_TOKENS, cpu_environment, engine_environment, gpus, kv_transfer_config
-from p2pkv.launch.model import MODEL_TOKENS_MAX, context_tokens, kv_cache_bytes
 from p2pkv.launch.ports import free_ports
 from p2pkv.launch.progress import Progress, working
 from p2pkv.launch.queries import query_agent, responds_ok
+from p2pkv_benchmarks.replicas.completions import complete, prompt_of
+from p2pkv_benchmarks.replicas.engine import (
+    API_SERVER,
+    CHUNK_TOKENS,
+    cpu_environment,
+    engine_environment,
+    gpus,
+    kv_transfer_config,
+)
+from p2pkv_benchmarks.replicas.model import MODEL_TOKENS_MAX, context_tokens, kv_cache_bytes
 
 REPLICA_S: Final = 420.0
 """Timeout in seconds for a vLLM server to start. The first start takes longest, because it includes compilation. On two

@@ -12,7 +12,7 @@ import msgspec
 import typer
 
 from p2pkv.bench.fleet.names import Connector
-from p2pkv.launch.cluster import Cluster
+from p2pkv_benchmarks.replicas.cluster import Cluster
 
 
 def demo(
@@ -39,9 +39,9 @@ def demo(
 
     Exits with 1 if a check fails, and with 2 if a process does not start.
     """
-    from p2pkv.demo.conclusion import conclusion
-    from p2pkv.demo.report import DemoReport, table
-    from p2pkv.demo.run import run_demo, wait_for_interrupt
+    from p2pkv_benchmarks.demo.conclusion import conclusion
+    from p2pkv_benchmarks.demo.report import DemoReport, table
+    from p2pkv_benchmarks.demo.run import run_demo, wait_for_interrupt
 
     started = time.monotonic()
     # Clean up on both signals, even if a shell started this in the background with SIGINT ignored.
