@@ -49,6 +49,7 @@ ROWS: Final = (
     Row("p2pkv/scheduler/* p2pkv/cli/*", "benchmarks e2e"),
     Row("p2pkv/connectors/*", f"benchmarks {ENGINES}"),
     Row("p2pkv/*", EVERYTHING),
+    Row("benchmarks/src/*/replicas/* benchmarks/src/*/demo/* benchmarks/src/*/cli/demo.py", f"benchmarks {ENGINES}"),
     Row("benchmarks/* tests/benchmarks/*", "benchmarks"),
     Row("helm/* images/* tests/helm/*", "helm"),
     # The tests. No file imports a test file, but the support modules in the last row serve several suites.

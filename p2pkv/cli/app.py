@@ -107,7 +107,7 @@ def load(name: str) -> Any:
 
     Raises:
         ImportError: the module or one of its dependencies is not installed.
-        ConfigError: the subcommand is a benchmark, and those are not installed.
+        ConfigError: the subcommand is in p2pkv-benchmarks, which is not installed.
     """
     plain = name.replace("-", "_")
     if name in IN_BENCHMARKS:

@@ -36,7 +36,7 @@ def require() -> None:
         return
     install = shlex.join([sys.executable, "-m", "pip", "install", "./benchmarks"])
     raise ConfigError(
-        f"all benchmarks but `bench fleet --engines` need {DISTRIBUTION} {p2pkv.__version__}",
+        f"the demo and all benchmarks but `bench fleet --engines` need {DISTRIBUTION} {p2pkv.__version__}",
         installed=_installed_version() or "none",
         hint=f"In p2pkv's source tree, run `{install}`. Or install its git URL with #subdirectory=benchmarks.",
     )

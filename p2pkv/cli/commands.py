@@ -48,5 +48,5 @@ IN_OPS: Final = {
 }
 """The subcommands that are implemented in ``p2pkv.cli.ops.<name>``."""
 
-IN_BENCHMARKS: Final = {"sim"}
+IN_BENCHMARKS: Final = {"sim", "demo"}
 """The subcommands whose modules are entry points of p2pkv-benchmarks."""

@@ -112,7 +112,6 @@ def test_commands_work_without_extras(newest: Path) -> None:
     assert p2pkv.__version__ in run(command, "--version")
     run(command, "--help")
     run(command, "doctor", P2PKV_PEER_PORT="0", P2PKV_HTTP_PORT="0")
-    assert "no vLLM was found" in run(command, "demo", code=2)
     run(newest, ROOT / "scripts" / "check_client_import.py")
 
 
@@ -147,12 +146,13 @@ def test_our_benchmarks_need_one_more_install_step(wheel: Path, tmp_path: Path) 
     python = pythons.create_environment(interpreter("3.14"), tmp_path, wheel)
     command = python.with_name("p2pkv")
     simulation = ["sim", "--nodes", "5", "--load", "1"]
-    for line in (simulation, ["bench", "idle"], ["bench", "fleet"]):
+    for line in (simulation, ["demo"], ["bench", "idle"], ["bench", "fleet"]):
         assert f"{python} -m pip install ./benchmarks" in run(command, *line, code=2)
 
     # pip clones the last commit.
     subprocess.run([*pythons.pip(python), "install", f"git+{ROOT.as_uri()}#subdirectory=benchmarks"], check=True)
     assert "p2pkv sim" in run(command, *simulation)
+    assert "no vLLM was found" in run(command, "demo", code=2)
     assert "unknown system" in run(command, "bench", "fleet", "--system", "other", code=2)
     assert "p2pkv bench stress" in run(command, "bench", "stress", "--quick", "--reads", "2000")  # has a child process
     assert {path.name for path in tmp_path.glob("lib/*/*/p2pkv_benchmarks/**/*.c")} == {"preload.c", "ssd.c"}

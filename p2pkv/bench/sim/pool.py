@@ -1,7 +1,7 @@
 """Replays a trace on a cell of simulated nodes, which run the agent's real store, eviction policy and pool code.
 
 Messages arrive instantly, no block data is copied, and every node knows at once which blocks the others hold.
-:class:`Cell` serves one request at a time. :class:`TimedCell` lets requests and the pool's moves overlap.
+:class:`Cell` serves one request at a time.
 """
 
 from __future__ import annotations
@@ -23,7 +23,6 @@ from p2pkv.agent.peers.link_reads import Traffic
 from p2pkv.agent.placement import Placement, Protection, TierPlacement
 from p2pkv.agent.pool.link_share import LinkShare
 from p2pkv.agent.pool.member import PoolMember
-from p2pkv.agent.pool.moves import BATCH_BYTES
 from p2pkv.agent.state import NodeState
 from p2pkv.agent.tiers.intake import Intake
 from p2pkv.agent.tiers.layouts import Layouts
@@ -38,7 +37,7 @@ from p2pkv.index.chain import Chain
 from p2pkv.index.hashing import index_keys, pack_keys
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.index.prompt_order import PromptOrder
-from p2pkv.store.base import PAGE_BYTES, slot_bytes_for
+from p2pkv.store.base import PAGE_BYTES
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.advisor import STORE_BATCH_BLOCKS
 from p2pkv.store.eviction.policy import LRU
@@ -46,15 +45,8 @@ from p2pkv.store.quotas import Quotas
 from p2pkv.types import CHECKSUM_BYTES, Layout, Tier
 from p2pkv.wire.causes import EVICTION_AGES_S
 from p2pkv.wire.protect import Protect
-from p2pkv_benchmarks.sim.hybrid import HybridRequest
 
 NODES_MAX: Final = 256
-SETTLE_S: Final = 1e-4
-"""Virtual seconds that a :class:`TimedCell` allows for the background work that needs no bandwidth."""
-MOVE_BLOCKS_MAX: Final = 8
-"""Number of large blocks that a :class:`TimedCell` moves in one batch. An agent moves the largest ones singly, which
-would take several times as long to simulate.
-"""
 
 
 class Totals(NamedTuple):
@@ -235,56 +227,6 @@ class Cell:
         await asyncio.sleep(0)
         while any(node.pool.busy or node.eviction.busy for node in self.nodes):
             await asyncio.sleep(0)
-
-
-class HybridCell(Cell):
-    """A cell whose engines serve a model with the KV groups ``layouts``. See :mod:`.hybrid`."""
-
-    def __init__(self, nodes: int, blocks: int, layouts: Sequence[Layout], *, pooled: bool = True) -> None:
-        super().__init__(nodes, blocks, pooled=pooled)
-        self._layouts = layouts
-        self._opened: dict[int, list[int]] = {}  # the namespaces, for each node that has an engine
-
-    async def serve(self, request: Request, at: int) -> int:
-        """Replay a request on one node, and return the length in blocks of the prefix that it loads."""
-        node, hybrid, self.now = self.nodes[at], HybridRequest(self._layouts, block_hashes(request)), request.at_s
-        namespaces = self._opened[at] = self._opened.get(at) or list(map(node.layouts.open, self._layouts))
-        for query in hybrid.queries():
-            lookup = Chain.of(namespaces[query.group], query.hashes, query.runs[0].start)
-            hybrid.record(query, node.cached(lookup))
-            node.pool.on_lookup(lookup)
-        await self.settle()
-        for namespace, hashes in zip(namespaces, hybrid.loads(), strict=True):
-            node.read(hashes, namespace)
-        for namespace, hashes in zip(namespaces, hybrid.saves(hybrid.found), strict=True):
-            await node.save(hashes, namespace)
-        return hybrid.found
-
-
-class TimedCell(Cell):
-    """A cell that follows the clock of the running event loop, which should be virtual.
-
-    Args:
-        block_bytes: the size of a KV block.
-        bytes_per_s: each node's ``pool.bandwidth``.
-    """
-
-    def __init__(
-        self, nodes: int, blocks: int, *, pooled: bool, seed: int, block_bytes: int, bytes_per_s: float
-    ) -> None:
-        self._loop = asyncio.get_running_loop()
-        scaled = slot_bytes_for(min(block_bytes, BATCH_BYTES // MOVE_BLOCKS_MAX))
-        super().__init__(
-            nodes, blocks, pooled=pooled, seed=seed, block_bytes=scaled, bytes_per_s=bytes_per_s * scaled / block_bytes
-        )
-
-    def clock(self) -> float:
-        """Return the event loop's time."""
-        return self._loop.time()
-
-    async def settle(self) -> None:
-        """Run the nodes' background work, except for moves that wait for bandwidth."""
-        await asyncio.sleep(SETTLE_S)
 
 
 def block_hashes(request: Request) -> list[bytes]:

@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 from p2pkv.agent.pool.link_share import IDLE_SHARE
-from p2pkv.bench.sim.pool import TimedCell, block_hashes
+from p2pkv.bench.sim.pool import block_hashes
 from p2pkv.bench.trace import Request, session_of
 from p2pkv.config import Config
 from p2pkv.fetch.plan import SHARED_NODE
@@ -33,6 +33,7 @@ from p2pkv.scheduler.routing.queue import HOLD_S, TIMEOUT_S, Attempt, Dropped, R
 from p2pkv_benchmarks.route.engine_model import EngineModel, Job, SimulatedEngines
 from p2pkv_benchmarks.route.policies import CHOOSERS, ROUTER, ROUTER_NO_PULLS
 from p2pkv_benchmarks.sim import virtual_time
+from p2pkv_benchmarks.sim.pools import TimedCell
 
 FIRST_NODE: Final = SHARED_NODE + 1
 SCRAPE_INTERVAL_S: Final = 0.5

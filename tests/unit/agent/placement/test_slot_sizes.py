@@ -9,6 +9,7 @@ from p2pkv.bench.sim.store_replay import LAYOUT
 from p2pkv.store.base import PAGE_BYTES
 from p2pkv.store.dram import DramStore
 from p2pkv_benchmarks.sim.hybrid import with_states
+from p2pkv_benchmarks.sim.pools import HybridCell
 from tests.unit.agent.pool.hybrid_nodes import serve, short_of_memory
 
 TURNS = 7
@@ -25,7 +26,7 @@ async def test_growing_conversations_that_fit_keep_hitting(
     store = DramStore(extents * extent_bytes, extent_bytes=extent_bytes, copy=lambda block, slot: None)
     attention = LAYOUT.replace(block_bytes=attention_pages * PAGE_BYTES)
     states = with_states(LAYOUT.replace(block_bytes=state_pages * PAGE_BYTES))[:-1]
-    cell = pool.HybridCell(0, 1, [*states, attention])
+    cell = HybridCell(0, 1, [*states, attention])
     monkeypatch.setattr(pool, "DramStore", lambda *_, **__: store)
     cell.nodes.append(pool.Node(cell, 0, 1, pooled=True, block_bytes=attention.block_bytes, bytes_per_s=math.inf))
     short_of_memory(cell)

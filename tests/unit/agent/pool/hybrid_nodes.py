@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from p2pkv.bench.sim.pool import Cell, HybridCell, Node
+from p2pkv.bench.sim.pool import Cell, Node
 from p2pkv.bench.sim.store_replay import LAYOUT
 from p2pkv.bench.trace import Request
 from p2pkv.index.chain import Chain
 from p2pkv.store.eviction.pooled import PooledAdvisor
 from p2pkv.types import Layout
 from p2pkv_benchmarks.sim.hybrid import with_states, with_window
+from p2pkv_benchmarks.sim.pools import HybridCell
 from tests.unit.agent.pool.conversations import BLOCKS, hashes, prompt
 
 STATES, WINDOWS = with_states(LAYOUT), with_window(LAYOUT)

@@ -9,10 +9,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from p2pkv.bench.sim.pool import TimedCell, block_hashes
+from p2pkv.bench.sim.pool import block_hashes
 from p2pkv.bench.trace import Request
 from p2pkv.store.base import PAGE_BYTES
 from p2pkv_benchmarks.sim import virtual_time
+from p2pkv_benchmarks.sim.pools import TimedCell
 
 LENGTH = 128
 

@@ -8,9 +8,9 @@ from statistics import fmean
 
 import pytest
 
-from p2pkv.bench.sim.pool import TimedCell
 from p2pkv.store.base import PAGE_BYTES
 from p2pkv_benchmarks.sim import virtual_time
+from p2pkv_benchmarks.sim.pools import TimedCell
 
 NODES = 4
 

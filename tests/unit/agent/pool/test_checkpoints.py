@@ -7,7 +7,7 @@ import asyncio
 import msgspec
 import pytest
 
-from p2pkv.bench.sim.pool import Cell, HybridCell
+from p2pkv.bench.sim.pool import Cell
 from p2pkv.bench.sim.store_replay import LAYOUT
 from p2pkv.errors import Busy, InvalidArgument, PeerUnavailable
 from p2pkv.index.chain import Chain
@@ -16,6 +16,7 @@ from p2pkv.types import Layout
 from p2pkv.wire.checkpoints import Attach, Attached, Attachment, OfferedCheckpoint
 from p2pkv.wire.limits import KEYS_MAX
 from p2pkv.wire.pool import Collect
+from p2pkv_benchmarks.sim.pools import HybridCell
 from tests.unit.agent.pool.conversations import BLOCKS, conversations, hashes, hit_rate, prompt
 from tests.unit.agent.pool.hybrid_nodes import (
     CHAT,

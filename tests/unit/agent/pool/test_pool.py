@@ -20,7 +20,7 @@ from p2pkv.agent.pool.forward import POLL_WAIT_S
 from p2pkv.agent.pool.moves import BACKLOG_S, Mover, PoolStats
 from p2pkv.agent.pool.peers import NetworkPeers
 from p2pkv.agent.tiers.holders import KnownHolders
-from p2pkv.bench.sim.pool import Cell, Node, TimedCell
+from p2pkv.bench.sim.pool import Cell, Node
 from p2pkv.bench.trace import Request
 from p2pkv.config import Config
 from p2pkv.errors import Busy, InvalidArgument, PeerUnavailable
@@ -32,6 +32,7 @@ from p2pkv.store.quotas import Quotas
 from p2pkv.types import Tier
 from p2pkv.wire.pool import AskPrice, Collect, Collected, Keep, Offer
 from p2pkv_benchmarks.sim import virtual_time
+from p2pkv_benchmarks.sim.pools import TimedCell
 from tests.unit.agent.pool.conversations import BLOCKS, conversations, hashes, hit_rate, prompt
 
 

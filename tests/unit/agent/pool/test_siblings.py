@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from p2pkv.bench.sim.pool import TimedCell
 from p2pkv.index.chain import Chain
 from p2pkv_benchmarks.sim import virtual_time
+from p2pkv_benchmarks.sim.pools import TimedCell
 from tests.unit.engine_shapes import SHAPES, blocks_of, hashes_of, hit_tokens, record
 
 BLOCK_BYTES = 8 << 20

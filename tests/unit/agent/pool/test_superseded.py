@@ -3,8 +3,8 @@
 import pytest
 
 from p2pkv.agent.placement import superseded
-from p2pkv.bench.sim.pool import HybridCell
 from p2pkv.index.chain import Chain
+from p2pkv_benchmarks.sim.pools import HybridCell
 from tests.unit.agent.pool.conversations import BLOCKS, hashes, prompt
 from tests.unit.agent.pool.hybrid_nodes import (
     CHAT,

@@ -1,9 +1,9 @@
 """Pages under a hash from inside a block, on simulated nodes that run the agent's store, policy and pool code."""
 
-from p2pkv.bench.sim.pool import HybridCell
 from p2pkv.index.chain import Chain
 from p2pkv.store.eviction.checkpoints import TAILS_MAX
 from p2pkv.wire.engine import Tail
+from p2pkv_benchmarks.sim.pools import HybridCell
 from tests.unit.agent.pool.conversations import BLOCKS, hashes, prompt
 from tests.unit.agent.pool.hybrid_nodes import CHAT, STATE, STATES, advisor, chat_on_full_node, serve, sweep
 

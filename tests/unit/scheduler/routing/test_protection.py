@@ -6,13 +6,14 @@ import random
 
 import pytest
 
-from p2pkv.bench.sim.pool import TimedCell, block_hashes
+from p2pkv.bench.sim.pool import block_hashes
 from p2pkv.bench.trace import Request
 from p2pkv.errors import InvalidArgument, PeerUnavailable
 from p2pkv.index.hashing import index_keys
 from p2pkv.scheduler.routing import protection
 from p2pkv.scheduler.routing.protection import RENEW_S, TTL_MS, Protections
 from p2pkv.wire.protect import Protect
+from p2pkv_benchmarks.sim.pools import TimedCell
 from tests.unit.scheduler.routing.virtual_time import in_virtual_time
 
 BLOCKS = 400
