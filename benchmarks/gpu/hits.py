@@ -85,6 +85,7 @@ class LongPrompt:
         else:
             engine.step()
             engine.reset_prefix_cache()
+            engine.step()  # p2pkv verifies the weights in the first step after a reset
         prompt = self._tokens[:length] + fresh(NEW_TOKENS)
         time.sleep(SETTLE_S)
         return prompt
