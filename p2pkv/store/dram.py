@@ -41,7 +41,7 @@ from p2pkv.store.base import (
     extent_bytes_for,
     slot_bytes_for,
 )
-from p2pkv.types import CHECKSUM_BYTES, Layout, Status, Tier
+from p2pkv.types import CHECKSUM_BYTES, Layout, Status
 
 NAMESPACES_MAX: Final = 1024
 """Maximum number of namespaces in a block store. Each namespace corresponds to one KV cache layout, so this equals the
@@ -60,8 +60,6 @@ BYTES_MAX: Final = 1 << 62
 
 UNNEEDED_KEPT_ONE_IN: Final = 256
 """The newest unneeded blocks, up to one in this many live blocks, outlast the queued ones (``core/lru.hpp``)."""
-
-_TIERS: Final = tuple(Tier)
 
 _ALREADY_ENDED: Final = 2
 
@@ -392,15 +390,6 @@ class DramStore:
 
     # ---- the ownership log
 
-    def take_events(self) -> list[tuple[int, Tier]]:
-        """Drain the queue of block events, and return the events in order.
-
-        An event is (index key, DRAM) for a committed block, or (index key, GONE) for a removed block. If the queue
-        grows long between two calls, events that cancel each other out are dropped.
-        """
-        keys, tiers = self.core.take_events()
-        return [(key, _TIERS[tier]) for key, tier in zip(_unpack_u64(keys), tiers, strict=True)]
-
     def take_changes(self) -> StoreChanges | None:
         """Drain the queue of block additions and removals, and return only the latest state of each block. Return None
         if the queue is empty.
@@ -419,17 +408,6 @@ class DramStore:
     def evictable(self, namespace: int, most: int) -> list[bytes]:
         """Return the hashes of up to ``most`` blocks that are not pinned, retained or protected, coldest first."""
         return self.core.evictable(namespace, most).hashes()
-
-    def hot(self, namespace: int, limit: int, after: bytes = b"") -> list[bytes]:
-        """Return at most ``limit`` block hashes of a namespace, most recently used first, starting after the hash
-        ``after``.
-
-        Earlier blocks of a prompt come before later ones. The result is empty if the end of the LRU list was reached,
-        if the block ``after`` was evicted, or if the scan saw only blocks of other namespaces. Use :meth:`hot_page` to
-        distinguish these cases.
-        """
-        page = self.hot_page(namespace, limit, self.place_of(namespace, after) if after else b"")
-        return [] if page is None else page.keys
 
     def hot_page(self, namespace: int, limit: int, place: bytes = b"") -> HotBlocksPage | None:
         """Return a page of block hashes, most recently used first, starting at the cursor ``place`` (empty for the

@@ -148,7 +148,7 @@ async def test_continued_store_visits_only_its_own_blocks(
             monkeypatch.delattr(Chain, "join")
             monkeypatch.delattr(PromptHeads, "protect")
         node.store_batch(keys[at : at + 10], keys[max(0, at - before) : at])
-    assert node.store.hot(node.namespace, 400) == keys, "the last block is evicted first"
+    assert node.store.hot_page(node.namespace, 400).keys == keys, "the last block is evicted first"
     assert node.advisor.tracked_depth(Chain.of(node.namespace, keys)) == 400
 
 

@@ -6,9 +6,10 @@ from collections.abc import Hashable, Sequence
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from p2pkv.errors import LocalProtocolError
+from p2pkv.index.hashing import unpack_keys
 from p2pkv.store.base import Block, BlockRange
 from p2pkv.store.dram import DramStore
-from p2pkv.types import Status
+from p2pkv.types import Status, Tier
 
 B = TypeVar("B")
 
@@ -31,6 +32,26 @@ def put_unwritten(store: DramStore, namespace: int, keys: Sequence[bytes], now: 
 
 class SingleBlockStore(DramStore):
     """A store that also has calls for single blocks."""
+
+    def take_events(self) -> list[tuple[int, Tier]]:
+        """Drain the queue of block events, and return the events in order.
+
+        An event is (index key, DRAM) for a committed block, or (index key, GONE) for a removed block. If the queue
+        grows long between two calls, events that cancel each other out are dropped.
+        """
+        keys, tiers = self.core.take_events()
+        return [(key, Tier(tier)) for key, tier in zip(unpack_keys(keys), tiers, strict=True)]
+
+    def hot(self, namespace: int, limit: int, after: bytes = b"") -> list[bytes]:
+        """Return at most ``limit`` block hashes of a namespace, most recently used first, starting after the hash
+        ``after``.
+
+        Earlier blocks of a prompt come before later ones. The result is empty if the end of the LRU list was reached,
+        if the block ``after`` was evicted, or if the scan saw only blocks of other namespaces. Use :meth:`hot_page` to
+        distinguish these cases.
+        """
+        page = self.hot_page(namespace, limit, self.place_of(namespace, after) if after else b"")
+        return [] if page is None else page.keys
 
     def reserve(self, namespace: int, key: bytes, now: float) -> Block | Status:
         slots, statuses = self.reserve_range(namespace, [key], now)

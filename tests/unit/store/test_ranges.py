@@ -46,7 +46,7 @@ def test_ranges_act_like_single_blocks():
         assert found.hashes() == [key for key in keys if single.lookup(SPACE, key)]
         assert (found.checksums(), found.index_keys()) == (b"".join(found.hashes()), index_keys(SPACE, found.hashes()))
         assert list(store.delete_range(SPACE, keys)) == [single.delete(SPACE, key) for key in keys]
-        assert (store.take_events(), store.stats()) == (single.take_events(), single.stats())
+        assert (store.core.take_events(), store.stats()) == (single.core.take_events(), single.stats())
         store.check_integrity()
 
 

@@ -137,7 +137,7 @@ async def test_peer_keeps_the_order_of_the_blocks(start: Start, monkeypatch: pyt
     monkeypatch.setattr(drain_copies, "STEP_BLOCKS", 12)
     leaving, keys = await leaving_with(start, peer := await start(tenants=["blue"]))
     await leaving.drain()
-    assert peer.plane.store.hot(BLUE.namespace, 32) == keys
+    assert peer.plane.store.hot_page(BLUE.namespace, 32).keys == keys
 
 
 async def test_beginning_on_disk_goes_before_the_end_in_memory(start: Start, tmp_path: Path) -> None:

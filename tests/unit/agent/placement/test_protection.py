@@ -139,7 +139,7 @@ def test_random_use_refuses_no_store_and_keeps_the_quota(seed, percent):
             other.namespace, other.hashes
         )
         core.cool_ranges(0.25)
-        assert len(node.store.hot(node.small, PAGES)) == node.store.count(node.small)
+        assert len(node.store.hot_page(node.small, PAGES).keys) == node.store.count(node.small)
 
 
 def test_response_shows_that_the_table_is_full():
