@@ -32,7 +32,7 @@ def find_socket() -> str:
     """Return the socket path of a running agent, or :func:`default_socket_path` if none is found."""
     if path := _path_from_environment():
         return path
-    existing = [path for path in _candidates() if _is_socket(path)]
+    existing = [path for path in _candidates() if is_socket(path)]
     if len(existing) > 1:  # one of them may be left over from an agent that was killed
         existing = [path for path in existing if _is_listening(path)] or existing
     return existing[0] if existing else default_socket_path()
@@ -61,7 +61,8 @@ def _is_own(directory: str) -> bool:
         return False
 
 
-def _is_socket(path: str) -> bool:
+def is_socket(path: str) -> bool:
+    """Return whether a path is a socket that this process can see."""
     try:
         return stat.S_ISSOCK(os.stat(path).st_mode)
     except OSError:

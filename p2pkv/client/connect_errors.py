@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import grp
 import os
 import stat
@@ -10,7 +9,7 @@ from itertools import accumulate
 from typing import Final
 
 from p2pkv.errors import AgentUnavailable
-from p2pkv.paths import SOCKET_PATH_BYTES_MAX, SYSTEM
+from p2pkv.paths import SOCKET_PATH_BYTES_MAX, SYSTEM, is_socket
 
 LOG_HINT: Final = "The agent may be stopping or may have crashed. Check its log."
 PATH_HINT: Final = "Set P2PKV_SOCKET, or the client's socket option, to the agent's engine.socket."
@@ -38,7 +37,7 @@ def explain(path: str, error: OSError) -> AgentUnavailable:
             hint += " In a container, mount the socket's directory."
         if os.path.isdir(SYSTEM) and not os.access(SYSTEM, os.X_OK):
             hint += f" This user may not look for another user's agent in {SYSTEM}."
-    elif isinstance(error, ConnectionRefusedError) and _is_socket(path):
+    elif isinstance(error, ConnectionRefusedError) and is_socket(path):
         hint = (
             "The agent that created it has exited: check its log, and start it again (`p2pkv agent`)."
             " In a container, mount the socket's directory, because each agent creates a new socket."
@@ -46,12 +45,6 @@ def explain(path: str, error: OSError) -> AgentUnavailable:
     else:
         hint = f"The path is not an agent's socket. {PATH_HINT}"
     return AgentUnavailable(message, socket=path, reason=error.strerror or str(error), hint=hint)
-
-
-def _is_socket(path: str) -> bool:
-    with contextlib.suppress(OSError):
-        return stat.S_ISSOCK(os.stat(path).st_mode)
-    return False
 
 
 def _access_hint(path: str) -> str:

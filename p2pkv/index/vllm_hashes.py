@@ -134,7 +134,7 @@ class VllmHasher:
             cache_salt: the request's cache salt. It is hashed into the first block, and the chain propagates it.
         """
         hashed = self.packed_hashes(pack_tokens(tokens), block_tokens, lora=lora, cache_salt=cache_salt)
-        return [hashed.packed[at : at + hashed.hash_bytes] for at in range(0, len(hashed.packed), hashed.hash_bytes)]
+        return hashed.unpacked()
 
     def packed_hashes(
         self,

@@ -5,7 +5,6 @@ This code runs on the event loop thread and does no socket I/O. Block data is co
 
 from __future__ import annotations
 
-import logging
 import math
 import time
 from collections.abc import Callable
@@ -36,8 +35,6 @@ from p2pkv.wire.engine import Matched, NodeMatch
 from p2pkv.wire.engine_types import BlockOrigin
 from p2pkv.wire.saved import SavedPrefill
 from p2pkv.wire.token_sources import SOURCE_BY_CODE, TokenSource
-
-log = logging.getLogger(__name__)
 
 _USES_MAX: Final = 255  # where a block's count of reads saturates
 _PEER_IF_KNOWN: Final = bytes.maketrans(b"\0\1", bytes([BlockOrigin.NONE, BlockOrigin.PEER]))

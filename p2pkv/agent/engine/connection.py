@@ -14,7 +14,7 @@ import logging
 import os
 import socket
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import Final, cast, get_args
 
@@ -37,6 +37,7 @@ from p2pkv.agent.engine.session import (
 from p2pkv.agent.engine.tenants import credentials_of
 from p2pkv.agent.framing import EngineWire
 from p2pkv.errors import Busy, InvalidArgument, LayoutMismatch, P2PKVError, RemoteProtocolError
+from p2pkv.keeper.protocol import close_all
 from p2pkv.wire.catalog import FEATURE as CATALOG
 from p2pkv.wire.engine import (
     CODEC,
@@ -262,7 +263,7 @@ class EngineConnection:
             rejection = Busy("too many requests in flight", limit=self._context.in_flight_max)
         if rejection is not None:
             if isinstance(message, RequestWithFds):
-                _close_all(self._wire.take_fds(message.files))
+                close_all(self._wire.take_fds(message.files))
             raise rejection
 
     def _on_attach(self, message: Attach, request_id: int) -> None:
@@ -351,7 +352,7 @@ class EngineConnection:
                 self._accesses.add_worker(self._tag)
             self._session.map(message, fds, self.name)
         finally:
-            _close_all(fds)
+            close_all(fds)
         self._send(Ok(), request_id)
 
     def _on_release(self, message: ReleaseLease) -> None:
@@ -450,8 +451,3 @@ class EngineConnection:
     def _send(self, message: msgspec.Struct, request_id: int) -> None:
         if not self._closed:
             self._wire.send(CODEC.encode(message, request_id))
-
-
-def _close_all(fds: Sequence[int]) -> None:
-    for fd in fds:
-        os.close(fd)

@@ -15,7 +15,7 @@ import re
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from p2pkv.config.files import encoding_of
+from p2pkv.config.files import encoding_of, read_limited
 from p2pkv.errors import ConfigError, P2PKVError
 from p2pkv.gossip.auth.watched import Watched
 
@@ -105,10 +105,7 @@ def read(path: str | Path) -> list[Token]:
         ConfigError: the file is unreadable or invalid.
     """
     try:
-        with open(path, "rb") as file:
-            data = file.read(FILE_BYTES_MAX + 1)
-        if len(data) > FILE_BYTES_MAX:
-            raise ConfigError("the API token file is too large", path=path, limit=FILE_BYTES_MAX)
+        data = read_limited(path, "the API token file", FILE_BYTES_MAX)
         return parse(data.decode(encoding_of(data), errors="replace"))  # only comments may contain non-ASCII text
     except OSError as error:
         hint = HINT

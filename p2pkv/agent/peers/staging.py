@@ -7,7 +7,6 @@ This works over both TCP and NIXL. Later readers get staged blocks from the peer
 from __future__ import annotations
 
 import asyncio
-import logging
 import time
 from collections.abc import Callable
 from typing import Final
@@ -26,8 +25,6 @@ from p2pkv.ranges import EMPTY, Ranges
 from p2pkv.transport.base import PullRequest, PullResult, RunPull, Transport, is_timeout
 from p2pkv.types import Status
 from p2pkv.wire.peer import Prepare, Prepared
-
-log = logging.getLogger(__name__)
 
 IN_FLIGHT_DIVISOR: Final = 4
 """Divisor for the limit on bytes being copied concurrently into the arena from this node's other storage tiers. The

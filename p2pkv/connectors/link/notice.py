@@ -35,6 +35,13 @@ class _Notice:
         """Withdraw the notice from the agent, and ignore later failures."""
         self._reconnect.close(timeout_s=0)
 
+    def _announce(self, **problem: str) -> None:
+        """Replace the notice. ``problem`` has the field of the ATTACH message that describes it."""
+        name = _fit(self._engine, NAME_CHARS_MAX)
+        fields: dict[str, Any] = {field: _fit(text, TEXT_CHARS_MAX) for field, text in problem.items()}
+        self._attach = Attach(ENGINE_PROTOCOL_MIN, ENGINE_PROTOCOL_MAX, name, os.getpid(), **fields)
+        self._reconnect.wake()
+
     def _serve(self) -> None:
         """Keep a connection open while the notice stands. Unlike a ``Connection``, it does not map the arena."""
         if (attach := self._attach) is None:
@@ -60,12 +67,11 @@ class SlowCopiesNotice(_Notice):
 
     def report(self, problem: str) -> None:
         """Replace the reason, or withdraw the notice if it is empty. Calls must not overlap."""
-        name, text = _fit(self._engine, NAME_CHARS_MAX), _fit(problem, TEXT_CHARS_MAX)
+        text = _fit(problem, TEXT_CHARS_MAX)
         if not text:
             self._attach = None
         elif self._attach is None or self._attach.slow_copies != text:
-            self._attach = Attach(ENGINE_PROTOCOL_MIN, ENGINE_PROTOCOL_MAX, name, os.getpid(), slow_copies=text)
-            self._reconnect.wake()
+            self._announce(slow_copies=text)
 
 
 class EagerSavesNotice(_Notice):
@@ -77,10 +83,7 @@ class EagerSavesNotice(_Notice):
     def report(self, problem: str) -> None:
         """Log the reason, and report it until the notice is closed."""
         log.warning("p2pkv: every page is saved at once, even when memory is short, because %s", problem)
-        name = _fit(self._engine, NAME_CHARS_MAX)
-        text = _fit(problem, TEXT_CHARS_MAX)
-        self._attach = Attach(ENGINE_PROTOCOL_MIN, ENGINE_PROTOCOL_MAX, name, os.getpid(), eager_saves=text)
-        self._reconnect.wake()
+        self._announce(eager_saves=problem)
 
 
 class MissingEventsNotice(_Notice):
@@ -92,10 +95,7 @@ class MissingEventsNotice(_Notice):
     def report(self, problem: str) -> None:
         """Log the reason, and report it until the notice is closed."""
         log.warning("p2pkv: KV events omit the arena and the disk, because %s", problem)
-        name = _fit(self._engine, NAME_CHARS_MAX)
-        text = _fit(problem, TEXT_CHARS_MAX)
-        self._attach = Attach(ENGINE_PROTOCOL_MIN, ENGINE_PROTOCOL_MAX, name, os.getpid(), missing_events=text)
-        self._reconnect.wake()
+        self._announce(missing_events=problem)
 
 
 class KeptCopiesNotice(_Notice):
@@ -107,10 +107,7 @@ class KeptCopiesNotice(_Notice):
     def report(self, problem: str) -> None:
         """Log the reason, and report it until the notice is closed."""
         log.warning("p2pkv: this engine may store a KV head once for each rank, because %s", problem)
-        name = _fit(self._engine, NAME_CHARS_MAX)
-        text = _fit(problem, TEXT_CHARS_MAX)
-        self._attach = Attach(ENGINE_PROTOCOL_MIN, ENGINE_PROTOCOL_MAX, name, os.getpid(), kept_copies=text)
-        self._reconnect.wake()
+        self._announce(kept_copies=problem)
 
 
 class SharingNotice(_Notice):

@@ -19,6 +19,7 @@ from typing import BinaryIO, Final
 
 import msgspec
 
+from p2pkv.clock import boot_id
 from p2pkv.connectors.identity.files import mounts
 from p2pkv.connectors.identity.weights import Digests
 
@@ -72,10 +73,7 @@ def _key(file: Path, variant: str, status: os.stat_result) -> str:
 
 def _mount_of(status: os.stat_result) -> str:
     """Return a name for a file's file system that no other has while it is mounted."""
-    try:
-        host = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-    except OSError:
-        host = os.uname().nodename
+    host = boot_id() or os.uname().nodename
     return f"{host}/{status.st_dev}"
 
 
