@@ -19,7 +19,10 @@ ORIGIN = "https://chat.example"
 
 
 def tokens_of(body: dict[str, Any]) -> list[int]:
-    """Return one token for every four characters of the prompt."""
+    """Return a prompt of token IDs as it is, and otherwise one token for every four characters."""
+    prompt = body.get("prompt")
+    if isinstance(prompt, list) and all(isinstance(each, int) for each in prompt):
+        return prompt  # with another length in the usage, the router would stop using the index
     text = str(body.get("prompt") or body.get("messages") or body.get("input") or "").encode(errors="replace")
     return [sum(text[at : at + 4]) for at in range(0, len(text), 4)]
 

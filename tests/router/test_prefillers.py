@@ -277,7 +277,6 @@ def test_router_remembers_the_kv_that_a_decoder_does_not_share(cluster, tmp_path
 
     with Engine("prefiller") as prefiller, Engine("decoder") as decoder:
         as_vllm([prefiller], [decoder])
-        prefiller.usage = decoder.usage = {"prompt_tokens": None}  # a wrong length would bypass the index
         cell = Cell(cluster, prefiller)
         [other] = cluster.start(1)
         prompt = cell.prompt(1)[0]
