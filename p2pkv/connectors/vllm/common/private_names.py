@@ -337,6 +337,16 @@ TABLE: Final = (
         only="paged",
     ),
     Reliance(
+        "run an idle engine's request as soon as its load ends; otherwise it starts up to 2 ms later",
+        [
+            Names("v1.engine.core:EngineCore", "step_fn post_step"),
+            Names("v1.engine.core:EngineCoreProc", "_process_engine_step"),
+        ],
+        check=NO_GUARD,
+        upstream="Let a connector end the engine's pause between empty steps.",
+        only="paged",
+    ),
+    Reliance(
         "pass a front end's stop signal on to its engine cores; otherwise their saves begin later",
         [
             Names("v1.engine.core_client:MPClient", "_finalizer"),

@@ -288,6 +288,31 @@ class EngineCore:
             _install([(self._engine, "_handle_shutdown", handle_shutdown)])
         self.before_workers_stop(finish)
 
+    def skip_pauses(self, has_waited: Callable[[], bool]) -> None:
+        """Skip vLLM's sleep of 1 ms after an empty step, if ``has_waited`` says that the step has waited by itself.
+
+        vLLM's loop sleeps unless a step says that it has run the model. Only the loop is told so.
+        """
+        is_skipping = False
+
+        def step(original: Any) -> Any:
+            nonlocal is_skipping
+            result = original()
+            is_skipping = has_waited() and result[1:] == (False,)
+            return (result[0], True) if is_skipping else result
+
+        def post_step(original: Any, model_executed: bool) -> Any:
+            return original(model_executed and not is_skipping)
+
+        def first_iteration(original: Any) -> Any:
+            remove_hook()
+            if hasattr(self._engine, "step_fn") and hasattr(self._engine, "post_step"):
+                _install([(self._engine, "step_fn", step), (self._engine, "post_step", post_step)])
+            return original()
+
+        if hasattr(self._engine, "_process_engine_step"):  # an engine core in its caller's process has no loop
+            remove_hook = _install([(self._engine, "_process_engine_step", first_iteration)])
+
     def observe_events(self, listener: Callable[[Sequence[Any]], None]) -> None:
         """Pass each step's KV events of the prefix cache to ``listener``, before vLLM asks the connector for more."""
 

@@ -109,7 +109,7 @@ class Step(KVConnectorMetadata):  # type: ignore[misc]
     lookups: list[tuple[int, MatchKeys]] = field(default_factory=list)
     """The scheduler's lookups of other shards' blocks, each with the rank of its layout."""
     awaits_load: bool = False
-    """Whether the engine has nothing to do until this step's load ends."""
+    """Whether the engine has nothing to do until a load ends."""
     report_optional: bool = False
     """Whether a worker that tracks no step and has no fault to report may omit its report."""
     has_saved_late: bool = False

@@ -107,6 +107,10 @@ class Requests:
         """Whether any KV load is in flight."""
         return bool(self._loading)
 
+    def are_all_loading(self, names: Collection[str]) -> bool:
+        """Return whether there are any requests among ``names``, and each has a load in flight."""
+        return bool(names) and all(name in self._loading for name in names)
+
     def loadable(self, request: Any, have: int, limits: Limits) -> int | None:
         """Return the number of tokens that a request can load from the cache beyond its first ``have`` tokens.
 

@@ -130,6 +130,10 @@ class SchedulerSide:
         self._done_by_rank = dict.fromkeys(range(config.parallel_config.world_size), 0)
         self._slow_copies: Counter[str] = Counter()
         self._prefills: deque[_Prefill] = deque(maxlen=STEPS_MAX)
+        self._steps_alone = config.parallel_config.data_parallel_size == 1
+        self._awaits_load = False
+        if self._steps_alone:
+            self._core.skip_pauses(self._take_awaits_load)
 
     def _start_sharing(
         self, config: VllmConfig, cache: KVCacheConfig, options: ConnectorOptions, head_slices: Mapping[str, int]
@@ -399,6 +403,8 @@ class SchedulerSide:
         tracked = self.watch.scheduled(self._step, flush=bool(stopped))
         self.late_saves.end_step(planned, self._core.scheduler.requests)
         new_loads = self.requests.take_loads(computes=bool(planned.num_scheduled_tokens))
+        may_wait = self._steps_alone and not planned.num_scheduled_tokens
+        self._awaits_load = may_wait and self.requests.are_all_loading(self._unfinished)
         loads = [load._replace(busy_pages=self.watch.busy(load.pages)) for load in new_loads]
         return Step(
             self._step,
@@ -408,7 +414,7 @@ class SchedulerSide:
             fills_pages=self.watch.has_unwritten_pages,
             pool_update=self._take_pool_update(),
             lookups=[] if self._agents is None else self._agents.take_lookups(),
-            awaits_load=len(loads) == len(self._unfinished) == 1,
+            awaits_load=self._awaits_load,
             report_optional=not stopped and self._agents is None,  # lookups wait for the reports of other shards
             has_saved_late=self.pool.has_saved_late,
         )
@@ -477,6 +483,12 @@ class SchedulerSide:
         return ConnectorStats(
             {"agent": agent, "shards": shards, "layout": layout_id, "disabled": self._notice.check, **counts}
         )
+
+    def _take_awaits_load(self) -> bool:
+        """Return whether a step that waits for a load was scheduled since the last call."""
+        awaits_load = self._awaits_load
+        self._awaits_load = False
+        return awaits_load
 
     def _take_pool_update(self) -> PoolUpdate | None:
         uses = self.watch.take_uses() if isinstance(self.watch, RelayedWatch) else []

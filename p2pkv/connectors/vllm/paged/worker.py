@@ -12,7 +12,7 @@ import time
 import uuid
 from collections import deque
 from collections.abc import Mapping, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor, wait
+from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -50,9 +50,9 @@ from p2pkv.errors import ConfigError
 from p2pkv.types import Layout
 from p2pkv.wire.pages import WorkerPages
 
-IDLE_WAIT_S: Final = 0.005
-"""Maximum time for which an otherwise idle engine waits for a new load. vLLM would poll with empty steps, which compete
-with the load for the GIL and notice its end late. A request that arrives meanwhile waits too.
+IDLE_WAIT_S: Final = 0.002
+"""Maximum time for which a step of an otherwise idle engine waits for a load to end. It replaces vLLM's pause between
+empty steps, which would notice the end late. A request that arrives meanwhile waits too.
 """
 
 
@@ -253,8 +253,8 @@ class WorkerSide:
             held, self._held_loads, fence = self._held_loads, [], self._record_event()
             for load in held:
                 self._submit(load, fence)
-        if step.awaits_load and self._config.parallel_config.data_parallel_size == 1:  # such ranks step together
-            wait(self._loads, IDLE_WAIT_S)
+        if step.awaits_load:
+            wait(self._loads, IDLE_WAIT_S, FIRST_COMPLETED)
 
     def _enter(self, step: Step) -> None:
         if step.number == self._step.number:
