@@ -70,8 +70,6 @@ NACK_SPAN: Final = 64
 """The largest gap, in deltas, that a peer repairs with NACKs instead of a snapshot (``core/repair.cpp``)."""
 VERSION_S: Final = 2.0
 """Timeout in seconds for asking a peer for its version."""
-_LEAVE: Final = b"\x05"
-"""The gossip message with which a node leaves the cell."""
 _EVENT_LOG_LINES: Final = {
     "met": "peer {name} joined from {address} (epoch {number})",
     "renewed": "peer {name} restarted (epoch {number})",
@@ -570,7 +568,7 @@ class PeerNetwork:
         peer = self.cell.old_peers.add(card, version, now)
         self.counters["refused_old_release"] += 1
         self._limited_log.emit("release", peer.address, f"refused a peer: {peer.reason}. {UPGRADE_HINT}", logging.ERROR)
-        self._core.on_frame(now, peer.incarnation, peer.address, _LEAVE)
+        self._core.on_refused(now, peer.incarnation, peer.address)
         self._control.disconnect(card.node, "its release is too old")
         self._process_output()
 

@@ -138,6 +138,9 @@ NB_MODULE(_gossip, m) {
       .def("publish", publish, "seq"_a, "checksum"_a, "keys_by_tier"_a)
       .def("on_timer", &Gossip::on_timer, "now"_a)
       .def("leave", &Gossip::leave, "now"_a)
+      .def("on_refused", [](Gossip& self, double now, const IncarnationTuple& peer, std::string_view source) {
+             self.on_frame(now, incarnation_of(peer), source, gossip::encode(gossip::Type::kLeave));
+           }, "now"_a, "peer"_a, "source"_a)
       .def("restart", [](Gossip& self, double now, const IncarnationTuple& own) { self.restart(now, incarnation_of(own)); },
            "now"_a, "incarnation"_a)
       .def_prop_ro("next_timer", &Gossip::next_timer)
