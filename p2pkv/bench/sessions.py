@@ -6,13 +6,12 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Final
 
-from p2pkv.bench.trace import Request, session_of
+from p2pkv.bench.trace import Request
 
 BRANCHES_MAX: Final = 3
 """Number of ways in which one session may continue from a block: after a partial block, a retry or an edit. A block
 with more continuations ends a prefix that sessions share.
 """
-CROWDED_SHARE: Final = 0.05
 
 
 def with_sessions(requests: Sequence[Request]) -> list[Request]:
@@ -36,12 +35,3 @@ def with_sessions(requests: Sequence[Request]) -> list[Request]:
         continues |= dict.fromkeys(chain[known:own_from]) | dict.fromkeys(chain[own_from:], session)
         found.append(request._replace(session=session))
     return found
-
-
-def split_crowded(requests: Sequence[Request]) -> list[Request]:
-    """Return the requests with sessions only for those whose start is too common to be an affinity key."""
-    counts = Counter(map(session_of, requests))
-    return [
-        inferred if counts[session_of(each)] > CROWDED_SHARE * len(requests) else each
-        for each, inferred in zip(requests, with_sessions(requests), strict=True)
-    ]

@@ -2,8 +2,9 @@
 
 import pytest
 
-from p2pkv.bench.sessions import split_crowded, with_sessions
+from p2pkv.bench.sessions import with_sessions
 from p2pkv.bench.trace import Request, session_of
+from p2pkv_benchmarks.route.affinity import split_crowded
 
 
 def chats(count, system_blocks, *, systems=1, turn_blocks=8, partial=False, turns=3):

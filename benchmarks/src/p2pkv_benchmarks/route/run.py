@@ -13,10 +13,10 @@ from typing import Final
 from p2pkv.bench import report
 from p2pkv.bench.progress import Progress
 from p2pkv.bench.report import Report, Row, Target
-from p2pkv.bench.sessions import split_crowded
 from p2pkv.bench.trace import read
 from p2pkv.errors import InvalidArgument
 from p2pkv_benchmarks.route import RouteComparison, overload, pick_cost, prefill
+from p2pkv_benchmarks.route.affinity import split_crowded
 from p2pkv_benchmarks.route.engine_model import SimulatedEngines
 from p2pkv_benchmarks.route.experiment import Experiment
 from p2pkv_benchmarks.route.policies import CHOOSERS, JSON_NAMES, ROUTER
