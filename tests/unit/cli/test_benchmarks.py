@@ -17,7 +17,7 @@ def fail(capsys, line):
     return capsys.readouterr().err
 
 
-@pytest.mark.parametrize("line", ["sim", "bench idle --help", "bench fleet --system unknown"])
+@pytest.mark.parametrize("line", ["sim", "demo", "bench idle --help", "bench fleet --system unknown"])
 @pytest.mark.parametrize(("version", "installed"), [(MISSING, "none"), (OUTDATED, "1.0.0")])
 def test_a_benchmark_names_its_install_step(monkeypatch, capsys, line, version, installed):
     monkeypatch.setattr(importlib.metadata, "version", version)
