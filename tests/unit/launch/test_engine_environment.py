@@ -17,9 +17,7 @@ from p2pkv_benchmarks.replicas.engine import find_vllm_python
 def installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Emulate a wheel install, with no checkout around the package or in the working directory."""
     monkeypatch.delenv("P2PKV_VLLM_PYTHON", raising=False)
-    monkeypatch.setattr(
-        engine, "__file__", str(tmp_path / "lib/python/site-packages" / "p2pkv_benchmarks" / "replicas" / "engine.py")
-    )
+    monkeypatch.setattr("p2pkv.__file__", str(tmp_path / "site-packages" / "p2pkv" / "__init__.py"))
     monkeypatch.chdir(tmp_path)
 
 

@@ -10,6 +10,7 @@ import sys
 from pathlib import Path
 from typing import Final
 
+import p2pkv
 from p2pkv.bench.fleet.names import Connector
 from p2pkv.errors import ConfigError
 
@@ -90,7 +91,7 @@ def find_vllm_python() -> Path:
         ConfigError: no interpreter was found, or the interpreter lacks a required module.
     """
     named = os.environ.get("P2PKV_VLLM_PYTHON")
-    environments = [Path.cwd() / ".venv-vllm", Path(__file__).resolve().parents[4] / ".venv-vllm"]
+    environments = [Path.cwd() / ".venv-vllm", Path(p2pkv.__file__).resolve().parents[1] / ".venv-vllm"]
     candidates = [Path(named)] if named else [environment / "bin/python" for environment in environments]
     if not named and importlib.util.find_spec("vllm"):
         candidates.append(Path(sys.executable))
