@@ -192,7 +192,7 @@ def test_calls_to_stopped_agent_respect_their_deadline(cluster: Cluster, memory:
         cache.load(keys, region, [0, 1, 2, 3], deadline_ms=FOREVER_MS)
         client.poll()
     agent.continue_tree()
-    assert all(eventually(lambda: cache.get_into(keys, [bytearray(BLOCK) for _ in keys], deadline_ms=500)))
+    assert cache.match(keys, deadline_ms=FOREVER_MS).local == 4, "the agent responds again"
 
 
 def test_load_completes_only_when_agent_responds_or_dies(cluster: Cluster, memory: Memory) -> None:

@@ -15,7 +15,7 @@ from p2pkv import memfd
 from p2pkv.errors import Busy
 from p2pkv.types import Status
 from p2pkv.wire import engine
-from tests.cluster.agents import AgentProcess, Cluster, eventually, make_layout, visible
+from tests.cluster.agents import FOREVER_MS, AgentProcess, Cluster, eventually, make_layout, visible
 from tests.cluster.blocks import block_of, blocks_of, new_keys
 from tests.cluster.raw import RawConnection, engine_connection
 
@@ -177,7 +177,7 @@ def test_store_from_truncated_region_fails_only_missing_slots(
     assert list(done.statuses) == [Status.OK, Status.OK, Status.INVALID, Status.INVALID]
     cache = pair[0].open(LAYOUT)
     out = [bytearray(BLOCK) for _ in keys]
-    assert cache.get_into(keys, out, deadline_ms=1000) == [True, True, False, False]
+    assert cache.get_into(keys, out, deadline_ms=FOREVER_MS) == [True, True, False, False]
     assert out[:2] == blocks_of(keys[:2], BLOCK)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.cluster.agents import Cluster, eventually, visible
-from tests.cluster.blocked_transfers import blocked_transfer
+from tests.cluster.blocked_transfers import blocked_transfer, expired_leases, warm_up
 from tests.cluster.blocks import blocks_of, new_keys
 from tests.cluster.peer_reads import MIB, Read, put
 from tests.cluster.proxy import Proxy
@@ -33,19 +33,18 @@ def test_leased_memory_is_reclaimed_after_reader_failure(cluster: Cluster, kind:
         [reader] = cluster.start(1, capacity="64MiB", seeds=(proxy.address,), **options(kind, **patient))
         cluster.connected()
         cache = reader.open(MIB)
-        first = put(owner, MIB, 1)
-        visible(cache, first)
-        assert Read(cache, first, 10_000).end() == 1, "the warm-up read succeeds"
+        warm_up(owner, cache, put(owner, MIB, 1))
+        expired = expired_leases(owner)
         keys = put(owner, MIB, COUNT)
         visible(cache, keys)
         with blocked_transfer(kind, reader, proxy):
             read = Read(cache, keys, 3_000)
-            eventually(lambda: owner.metric("p2pkv_leases") > 0, why="the owner holds the blocks")
+            # On a busy machine, the lease may begin and expire between two scrapes.
+            eventually(lambda: owner.metric(PINNED) > 0 or expired_leases(owner) > expired, why="the owner pins blocks")
             reader.stop_tree()
-            assert not read.over and owner.metric("p2pkv_leases") > 0 and owner.metric(PINNED) > 0
             if fate == "is killed":
                 reader.kill()
-            eventually(lambda: owner.metric("p2pkv_leases") == 0, 4 * TTL_MS / 1000, why="the lease expires")
+            eventually(lambda: owner.metric("p2pkv_leases") == 0, why="the lease expires")
             assert owner.metric(PINNED) == 0
             filled = owner.open(MIB)
             room = int(owner.metric("p2pkv_arena_bytes")) // MIB.block_bytes

@@ -9,7 +9,7 @@ import pytest
 
 from p2pkv.types import Status
 from tests.cluster.agents import AgentProcess, Cluster, eventually, visible, wait_for_holders
-from tests.cluster.blocked_transfers import MUTANT, WARM, blocked_transfer
+from tests.cluster.blocked_transfers import MUTANT, WARM, blocked_transfer, expired_leases, warm_up
 from tests.cluster.blocks import blocks_of, new_keys
 from tests.cluster.peer_reads import SMALL, Read, put
 from tests.cluster.proxy import Proxy
@@ -48,15 +48,14 @@ def test_lease_expiry_during_read_returns_no_corrupt_block(cluster: Cluster, kin
         [reader] = cluster.start(1, capacity="40MiB", seeds=(proxy.address,), **options(kind, **patient))
         cluster.connected()
         cache = reader.open(SMALL)
-        warm = put(owner, SMALL, WARM)
-        visible(cache, warm)
-        assert Read(cache, warm, 10_000).end() == WARM
+        warm_up(owner, cache, put(owner, SMALL, WARM))
+        expired = expired_leases(owner)
         keys = put(owner, SMALL, COUNT)
         visible(cache, keys)
         with blocked_transfer(kind, reader, proxy):
             read = Read(cache, keys, 20_000)
-            eventually(lambda: owner.metric("p2pkv_leases") > 0, why="the owner pins the blocks")
-            eventually(lambda: owner.metric("p2pkv_leases") == 0, why="the lease expires")
+            eventually(lambda: expired_leases(owner) > expired, why="the lease expires")
+            eventually(lambda: owner.metric("p2pkv_leases") == 0, why="no block is pinned")
             assert not read.over
             overwrite(owner)
         received = read.end()

@@ -9,6 +9,7 @@ import socket
 import struct
 from collections.abc import AsyncIterator
 from typing import Any
+from unittest import mock
 
 import msgspec
 import pytest
@@ -32,11 +33,10 @@ FUZZ_SEED = 20_260_101
 
 
 @pytest.fixture
-async def network(request: pytest.FixtureRequest) -> AsyncIterator[PeerNetwork]:
-    """Yield a started network. The optional parameter is its handshake timeout in milliseconds."""
-    handshake_ms = getattr(request, "param", 400)
+async def network() -> AsyncIterator[PeerNetwork]:
+    """Yield a started network, whose handshakes time out only within :func:`short_handshakes`."""
     one = PeerNetwork(
-        settings=Peer(port=0, members_max=7, handshake_ms=handshake_ms, heartbeat_ms=50, silence_ms=500, flush_ms=10),
+        settings=Peer(port=0, members_max=7, handshake_ms=60_000, heartbeat_ms=50, silence_ms=500, flush_ms=10),
         cell="test",
         card=NodeMetadata(1, 1, Address("", 0), "", "", [], []),
         log=OwnershipLog(1),
@@ -45,6 +45,10 @@ async def network(request: pytest.FixtureRequest) -> AsyncIterator[PeerNetwork]:
     await one.start()
     yield one
     await one.stop(1.0)
+
+
+def short_handshakes(network: PeerNetwork) -> contextlib.AbstractContextManager[object]:
+    return mock.patch.object(network._control.handshake, "_deadline_s", 0.01)
 
 
 async def connect(network: PeerNetwork) -> socket.socket:
@@ -123,12 +127,10 @@ UNFINISHED = {"a HELLO that ends in the middle", "half a header", "nothing"}
 @pytest.mark.parametrize("name", list(bad_first_frames(STRANGER)))
 async def test_bad_first_frame_closes_connection(network: PeerNetwork, name: str) -> None:
     data = bad_first_frames(STRANGER)[name]
-    sock = await connect(network)
-    try:
+    timeouts = short_handshakes(network) if name in UNFINISHED else contextlib.nullcontext()
+    with timeouts, await connect(network) as sock:
         await asyncio.get_running_loop().sock_sendall(sock, data)
         answer = await read_to_eof(sock)
-    finally:
-        sock.close()
     errors = net_frames(answer)
     assert all(isinstance(error, PeerError) for error in errors)
     # Invalid input is rejected with an error, whereas incomplete input runs into the timeout.
@@ -231,11 +233,10 @@ async def test_connection_burst_waits_in_backlog(network: PeerNetwork) -> None:
 
 
 async def test_idle_unauthenticated_connection_is_closed(network: PeerNetwork) -> None:
-    with await connect(network) as sock:
+    with short_handshakes(network), await connect(network) as sock:
         await read_to_eof(sock)
 
 
-@pytest.mark.parametrize("network", [60_000], indirect=True)  # no handshake times out
 async def test_idle_unauthenticated_connections_are_bounded(
     network: PeerNetwork, monkeypatch: pytest.MonkeyPatch
 ) -> None:
