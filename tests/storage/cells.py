@@ -36,7 +36,7 @@ class Cell:
         self._monkeypatch.setattr(identity, "_new_node", lambda: NodeId(node))
         config = Config(
             state_dir=":memory:",
-            store=Store(capacity="16MiB"),
+            store=Store(capacity="16MiB", prefault="0"),
             engine=Engine(socket=str(self.directory / str(node))),
             peer=Peer(port=0, seeds=[f"127.0.0.1:{each.network.card.address.port}" for each in self.agents.values()]),
             http=Http(enabled=False),

@@ -36,7 +36,7 @@ async def start(
     async def started(**shared: Any) -> tuple[Agent, SharedTier]:
         config = Config(
             state_dir=":memory:",
-            store=Store(capacity="16MiB"),
+            store=Store(capacity="16MiB", prefault="0"),
             engine=Engine(socket=str(tmp_path_factory.mktemp("f") / "s")),
             peer=Peer(port=0),
             http=Http(enabled=False),

@@ -82,7 +82,7 @@ class Leader:
         self.agent = Agent(
             Config(
                 state_dir=":memory:",
-                store=Store(capacity="16MiB"),
+                store=Store(capacity="16MiB", prefault="0"),
                 engine=Engine(socket=str(tmp_path / "s")),
                 peer=Peer(port=0),
                 http=Http(enabled=False),

@@ -76,9 +76,13 @@ async def start(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.Mo
     ) -> Node:
         seeds = tuple(f"127.0.0.1:{each.network.port}" for each in nodes if not each.state.stopping)
         users = tuple(f"{os.getuid()}={tenant}" for tenant in tenants)
+        # Prefaulting starts another interpreter, which takes more CPU time than most of these tests.
+        store = Store(
+            capacity=f"{ARENA_BLOCKS * BLOCK}", extent="64KiB", quotas=tuple(quotas), keeper=keeper, prefault="0"
+        )
         config = Config(
             state_dir=":memory:",
-            store=Store(capacity=f"{ARENA_BLOCKS * BLOCK}", extent="64KiB", quotas=tuple(quotas), keeper=keeper),
+            store=store,
             engine=Engine(socket=str(tmp_path_factory.mktemp("n") / "s"), tenants=users),
             peer=Peer(port=0, seeds=seeds, flush_ms=5, hold_ms=0, heartbeat_ms=50, silence_ms=PATIENCE_S * 1000),
             http=Http(enabled=False),

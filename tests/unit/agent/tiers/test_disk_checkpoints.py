@@ -206,7 +206,7 @@ async def test_a_short_disk_evicts_superseded_checkpoints_before_an_older_conver
     monkeypatch.setattr(tier_order, "IDLE_S", 0.0)
     monkeypatch.setattr(arrivals, "GATHER_S", 0.0)
     settings = Disk(path=(str(tmp_path),), capacity=str(192 * BLOCK), stop_s=0)
-    node = await start(disk=settings, store=Store(capacity=str(64 * BLOCK), keeper=""))
+    node = await start(disk=settings, store=Store(capacity=str(64 * BLOCK), keeper="", prefault="0"))
     with AgentClient(str(node.config.socket_path)) as client:
         engine = Engine(node, client)
         evicted = new_keys(4)

@@ -84,7 +84,7 @@ def start_engine(start, tmp_path, monkeypatch):
         async def started(disks=1):
             paths = tuple(str(tmp_path / f"disk-{number}") for number in range(disks))
             settings = Disk(path=paths, capacity=str(DISK_BLOCKS * BLOCK // disks), stop_s=0)
-            node = await start(disk=settings, store=Store(capacity=str(ARENA_BLOCKS * BLOCK), keeper=""))
+            node = await start(disk=settings, store=Store(capacity=str(ARENA_BLOCKS * BLOCK), keeper="", prefault="0"))
             return Engine(node, clients.enter_context(AgentClient(str(node.config.socket_path))))
 
         yield started
