@@ -20,7 +20,7 @@ ALWAYS: Final = "tools setup servers nixl lint types import-cost docs collect te
 ENGINES: Final = "connectors engines standin e2e"
 EVERYTHING: Final = f"helm benchmarks {ENGINES}"
 INSTALLATIONS: Final = {
-    "smoke": "vllm",
+    "smoke": "vllm vllm-newest",
     "connectors": "vllm more-engines",
     "engines": "vllm more-engines",
     "standin": "vllm more-engines cuda-libs",
@@ -43,7 +43,8 @@ ROWS: Final = (
     Row("scripts/write_*.py", "benchmarks"),
     Row("scripts/*", EVERYTHING),
     # The package. Its last row has the code that the agent and the engines share.
-    Row("p2pkv/agent/* p2pkv/fetch/* p2pkv/gossip/* p2pkv/keeper/* p2pkv/monitor/* p2pkv/web/*", "smoke"),
+    Row("p2pkv/agent/engine/* p2pkv/agent/hbm/*", "benchmarks connectors smoke"),
+    Row("p2pkv/agent/* p2pkv/fetch/* p2pkv/gossip/* p2pkv/keeper/* p2pkv/monitor/* p2pkv/web/*", "benchmarks smoke"),
     Row("p2pkv/config/*", "helm smoke"),
     Row("p2pkv/plan/*", "helm"),
     Row("p2pkv/scheduler/* p2pkv/cli/*", "benchmarks e2e"),

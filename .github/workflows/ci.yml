@@ -52,7 +52,7 @@ jobs:
             stages: tools setup nixl vllm more-engines cuda-libs standin
           - name: smoke
             when: smoke
-            stages: tools setup nixl vllm smoke
+            stages: tools setup nixl vllm vllm-newest smoke
           - name: e2e
             when: e2e
             stages: tools setup servers nixl vllm more-engines e2e

@@ -14,7 +14,7 @@ from scripts.select_stages import ALWAYS, EVERYTHING, ROWS, reasons_for_paths, r
 
 ROOT = Path(__file__).parents[3]
 FULL_RUN = {*ALWAYS.split(), *EVERYTHING.split(), "vllm", "more-engines", "cuda-libs"}
-AGENT_RUN = {*ALWAYS.split(), "vllm", "smoke"}
+AGENT_RUN = {*ALWAYS.split(), "vllm", "vllm-newest", "benchmarks", "smoke"}
 AGENT_FILE = "p2pkv/agent/daemon.py"
 
 FAKE_MAKE = """#!/bin/sh
@@ -115,6 +115,11 @@ def test_cuda_code_selects_the_stand_in(path):
     assert "standin" in reasons_for_paths([path])
 
 
+@pytest.mark.parametrize("path", ["p2pkv/agent/engine/new.py", "p2pkv/agent/hbm/new.py"])
+def test_the_agents_code_for_engines_selects_the_connectors(path):
+    assert "connectors" in reasons_for_paths([path])
+
+
 @pytest.mark.parametrize("path", ["unknown/file", "Makefile", ".ci/run", "scripts/select_stages.py"])
 def test_an_unknown_path_or_the_build_selects_everything(path):
     assert set(reasons_for_paths([AGENT_FILE, path])) == set(EVERYTHING.split())
@@ -162,7 +167,7 @@ def test_a_change_to_the_agent_runs_its_stages_and_says_why(checkout):
 
 def test_every_stage_runs_if_the_selection_fails(checkout):
     checkout.write("scripts/select_stages.py", "print('tools'); raise SystemExit(1)")
-    assert stages_that_ran(checkout.ci()) == sorted(FULL_RUN | {"smoke"})
+    assert stages_that_ran(checkout.ci()) == sorted(FULL_RUN | {"smoke", "vllm-newest"})
 
 
 @pytest.mark.parametrize(("target", "stage"), [("test-standin", "standin"), ("test-conformance", "engines")])

@@ -8,7 +8,7 @@ import yaml
 from scripts import select_stages
 
 ROOT = Path(__file__).parents[3]
-INSTALLATIONS = {"tools", "setup", "servers", "nixl", "vllm", "more-engines", "cuda-libs"}
+INSTALLATIONS = {"tools", "setup", "servers", "nixl", "vllm", "vllm-newest", "more-engines", "cuda-libs"}
 
 
 def script_stages(name="STAGES"):
