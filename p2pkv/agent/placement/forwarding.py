@@ -9,7 +9,7 @@ raised it from 44 to 50 % (simulation of four ranks, with a link for 30 % of the
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence, Set
+from collections.abc import Sequence, Set
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Final
@@ -47,7 +47,7 @@ class Outgoing:
 
 
 class Forwarding:
-    """Decides when a round of offers starts, which prompts it offers, and to which peer."""
+    """Decides when a round of offers starts, and which prompts it offers."""
 
     prompts_per_round: Final = PROMPTS_PER_ROUND
 
@@ -101,15 +101,6 @@ class Forwarding:
         if prompt is None or 1 not in self._store.core.needed(prompt.namespace, prompt.hashes[victim.shared :]):
             return None
         return Outgoing(victim, prompt)
-
-    def receiver(self, victim: Victim, prices: Mapping[int, float]) -> int:
-        """Return the cheapest peer. Among those, one that has the prompt comes first, even if it only borrowed it."""
-        cheapest = min(prices, key=prices.__getitem__)
-        holders = self._peers.holders(victim.keys)
-        if not holders:
-            return cheapest
-        holder, depth = holders[0]
-        return holder if depth == victim.blocks and prices.get(holder) == prices[cheapest] else cheapest
 
     def is_broken(self, prompt: Chain, shared: int) -> bool:
         """Return whether the cell has lost most of a prompt's unshared blocks in another rank or KV group."""

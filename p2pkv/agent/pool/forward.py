@@ -185,7 +185,7 @@ class Forwarder:
         return {node: prices[node].value for node in answered}
 
     async def _forward(self, advisor: PooledAdvisor, victim: Victim, prices: dict[int, float]) -> bool:
-        """Offer a prompt to a peer in all ranks and full-attention groups, and return whether this node gave it up.
+        """Offer the cheapest peer a prompt in all ranks and attention groups. Return whether this node gave it up.
 
         The peer's entry in ``prices`` is updated, or removed if the peer fails.
         """
@@ -194,7 +194,7 @@ class Forwarder:
             return False
         if self._mover.binding_limit() is not None and self._rules.is_broken(first.prompt, victim.shared):
             return False
-        node = self._rules.receiver(victim, prices)
+        node = min(prices, key=prices.__getitem__)
         siblings = self._rules.siblings(advisor, first, self._eviction.clock())
         self._outgoing = {part.prompt.namespace: part for part in (first, *siblings)}
         try:
