@@ -45,8 +45,6 @@ class Victim(NamedTuple):
     shared: int
     value: float
     """The mean value of the other blocks."""
-    adopted: bool
-    """Whether it has moved since its last use."""
 
     @property
     def blocks(self) -> int:
