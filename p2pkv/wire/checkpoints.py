@@ -21,15 +21,14 @@ GROUPS_MAX: Final = 256
 class OfferedCheckpoint(msgspec.Struct, frozen=True, array_like=True):
     """The namespace and blocks of each windowed group at the end of the full-attention block ``anchor``.
 
-    ``branches`` is the number of prompts that have continued from the checkpoint. ``partial`` has the pages with which
-    prompts end inside the next block, in all groups.
+    ``branches`` is the number of prompts that have continued from the checkpoint. Release 1.5.0 sends a fifth field,
+    which is ignored.
     """
 
     namespace: U64
     anchor: BlockHash
     windows: Annotated[list[tuple[U64, Hashes]], Meta(max_length=GROUPS_MAX)]
     branches: U32
-    partial: Annotated[list[tuple[U64, Hashes]], Meta(max_length=GROUPS_MAX)] = []
 
 
 class Attach(msgspec.Struct, frozen=True, array_like=True):

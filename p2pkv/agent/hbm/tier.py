@@ -180,7 +180,7 @@ class HbmTier:
         if tail.partial is not None and not is_windowed:
             self.dropped_saves.on_growing_page(Chain.of(namespace, [tail.partial]))
         # Another shard's report may arrive together with its lookup, whose checkpoints are recorded in the same way.
-        asyncio.get_running_loop().call_soon(partial(self._tails.on_report, namespace, tail, is_windowed=is_windowed))
+        asyncio.get_running_loop().call_soon(self._tails.on_report, namespace, tail)
 
     def stop(self) -> None:
         """Stop the background saves from GPU memory, and disconnect all engine workers."""

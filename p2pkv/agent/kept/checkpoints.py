@@ -19,19 +19,20 @@ STEP_CHECKPOINTS: Final = 32
 
 
 class Saved(msgspec.Struct, array_like=True, gc=False):
-    """The stored form of a :class:`Checkpoint`, or, if ``windows`` is None, of its removal."""
+    """The stored form of a :class:`Checkpoint`, or, if ``windows`` is None, of its removal.
+
+    Release 1.5.0 wrote a fifth field, which is ignored.
+    """
 
     namespace: int
     anchor: bytes
     windows: dict[int, list[bytes]] | None
     branches: int
-    partial: dict[int, list[bytes]] = {}
 
 
 def _saved(checkpoint: Checkpoint, kept: bool = True) -> Saved:
     windows = {namespace: list(each.hashes) for namespace, each in checkpoint.windows.items()} if kept else None
-    partial = {namespace: list(each.hashes) for namespace, each in checkpoint.partial.items() if kept}
-    return Saved(checkpoint.anchor.namespace, checkpoint.anchor.hashes[0], windows, checkpoint.branches, partial)
+    return Saved(checkpoint.anchor.namespace, checkpoint.anchor.hashes[0], windows, checkpoint.branches)
 
 
 class KeptCheckpoints:
@@ -58,7 +59,7 @@ class KeptCheckpoints:
             record = self._unrestored.popleft()
             anchor = Chain.of(record.namespace, [record.anchor])
             windows = self._owned(record.windows or {})
-            table.add(Checkpoint(anchor, windows, record.branches, now, self._owned(record.partial)))
+            table.add(Checkpoint(anchor, windows, record.branches, now))
         return bool(self._unrestored)
 
     def _owned(self, hashes_by_namespace: dict[int, list[bytes]]) -> dict[int, Chain]:

@@ -252,7 +252,7 @@ class Eviction:
         windows: list[Chain] = []
         if self._superseded is not None and isinstance(advisor, PooledAdvisor):
             checkpoints = self._superseded.on_use(advisor.checkpoints, prompt)
-            windows = [blocks for checkpoint in checkpoints for blocks in checkpoint.kept_blocks]
+            windows = [blocks for checkpoint in checkpoints for blocks in checkpoint.windows.values()]
         if self._late_saves is not None:
             for only_in_pages in self._late_saves.on_use(prompt, windows):
                 self._arrived.extend(only_in_pages.unpacked)

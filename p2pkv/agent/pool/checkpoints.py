@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from p2pkv.agent.placement import Placement, PoolPlacement, Reason
@@ -72,19 +72,18 @@ class Checkpoints:
 
     def on_attach(self, node: int, attach: Attach) -> Attached:
         """Keep those of a peer's checkpoints whose anchors this node keeps. Raise if the intake refuses the peer."""
-        if sum(len(hashes) for each in attach.checkpoints for _, hashes in _offered_blocks(each)) > KEYS_MAX:
+        if sum(len(hashes) for each in attach.checkpoints for _, hashes in each.windows) > KEYS_MAX:
             raise InvalidArgument(f"the checkpoints have more than {KEYS_MAX} blocks")
         return Attached(bytes(self._attach(node, offer) for offer in attach.checkpoints))
 
     def _attach(self, node: int, offer: OfferedCheckpoint) -> Attachment:
-        advisor = self._home.admit(node, [offer.namespace, *(namespace for namespace, _ in _offered_blocks(offer))])
+        advisor = self._home.admit(node, [offer.namespace, *(namespace for namespace, _ in offer.windows)])
         anchor = Chain.of(offer.namespace, [offer.anchor])
         windows = {namespace: Chain.of(namespace, hashes) for namespace, hashes in offer.windows}
-        partial = {namespace: Chain.of(namespace, hashes) for namespace, hashes in offer.partial}
-        checkpoint = Checkpoint(anchor, windows, offer.branches, self._eviction.clock(), partial)
+        checkpoint = Checkpoint(anchor, windows, offer.branches, self._eviction.clock())
         if not self._records.on_offered(advisor, checkpoint):
             return Attachment.DECLINED
-        owned = all(0 not in self._store.core.owned(*blocks) for blocks in _offered_blocks(offer))
+        owned = all(0 not in self._store.core.owned(*blocks) for blocks in offer.windows)
         return Attachment.OWNED if owned else Attachment.WANTED
 
     def on_blocks_stored(self, count: int) -> None:
@@ -154,7 +153,7 @@ class Checkpoints:
         assert isinstance(response, Attached)  # the link pairs requests with the type of their answers
         wanted = defaultdict[int, list[bytes]](list)
         for offer, outcome in zip(offered, response.outcomes, strict=False):
-            for namespace, hashes in _offered_blocks(offer) if outcome == Attachment.WANTED else ():
+            for namespace, hashes in offer.windows if outcome == Attachment.WANTED else ():
                 wanted[namespace] += hashes
         moves = (mover.move(node, namespace, list(dict.fromkeys(hashes))) for namespace, hashes in wanted.items())
         moved = dict(zip(wanted, map(set, await asyncio.gather(*moves)), strict=True))
@@ -165,24 +164,13 @@ class Checkpoints:
                 advisor.checkpoints.remove(checkpoint)
                 for namespace, hashes in offer.windows:
                     self._copies.leave_to(Reason.PEER, Chain.of(namespace, hashes), advisor)
-                for namespace, hashes in offer.partial:  # an older peer ignores them, so only COLLECT confirms them
-                    confirmed = [each for each in hashes if each in moved.get(namespace, ())]
-                    self._copies.leave_to(Reason.PEER, Chain.of(namespace, confirmed), advisor)
 
     def _stored_part(self, checkpoint: Checkpoint) -> OfferedCheckpoint:
         anchor = checkpoint.anchor
-        windows = self._stored_hashes(checkpoint.windows.values())
-        partial = self._stored_hashes(checkpoint.partial.values())
-        return OfferedCheckpoint(anchor.namespace, anchor.hashes[0], windows, checkpoint.branches, partial)
-
-    def _stored_hashes(self, groups: Iterable[Chain]) -> list[tuple[int, list[bytes]]]:
-        stored = (each.select(self._store.present(each.namespace, each.hashes)) for each in groups)
-        return [(each.namespace, list(each.hashes)) for each in stored if each]
-
-
-def _offered_blocks(offer: OfferedCheckpoint) -> list[tuple[int, list[bytes]]]:
-    return offer.windows + offer.partial
+        stored = (each.select(self._store.present(each.namespace, each.hashes)) for each in checkpoint.windows.values())
+        windows = [(each.namespace, list(each.hashes)) for each in stored if each]
+        return OfferedCheckpoint(anchor.namespace, anchor.hashes[0], windows, checkpoint.branches)
 
 
 def _blocks(checkpoint: Checkpoint) -> int:
-    return sum(map(len, checkpoint.kept_blocks))
+    return sum(map(len, checkpoint.windows.values()))

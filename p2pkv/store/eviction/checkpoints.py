@@ -26,7 +26,7 @@ CHECKPOINTS_MAX: Final = 1 << 16
 BLOCKS_MAX: Final = 1 << 19
 """Beyond either limit, the least recently used checkpoint is left to LRU. A block takes about 200 bytes here."""
 TAILS_MAX: Final = 4
-"""Number of requests whose blocks beyond a checkpoint it remembers. Those of earlier ones are left to LRU."""
+"""Number of requests whose answers a checkpoint remembers. Those of earlier ones are left to LRU."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -37,15 +37,8 @@ class Checkpoint:
     windows: Mapping[int, Chain]
     branches: int  # the number of prompts that have continued from it
     used_at: float
-    partial: Mapping[int, Chain] = field(default_factory=dict)
-    """The pages with which prompts end inside the next block, in all groups. The checkpoint is usable without them."""
     answers: Mapping[int, Chain] = field(default_factory=dict)
-    """The windowed blocks at the ends of those prompts' answers. They are left to LRU, like the answers themselves."""
-
-    @property
-    def kept_blocks(self) -> list[Chain]:
-        """The blocks that stay and move with the anchor."""
-        return [*self.windows.values(), *self.partial.values()]
+    """The windowed blocks at the ends of its prompts' answers. They are left to LRU, like the answers themselves."""
 
     @property
     def key(self) -> Key:
@@ -117,43 +110,27 @@ class CheckpointTable:
         if (known := self.get(checkpoint.key)) is not None:
             longer = {n: old for n, old in known.windows.items() if len(old) > len(checkpoint.windows.get(n, ()))}
             branches = min(SHARED_BRANCHES, known.branches + checkpoint.branches)
-            partial = _merged(known.partial, checkpoint.partial, TAILS_MAX)
             windows = {**checkpoint.windows, **longer}
-            checkpoint = replace(known, windows=windows, branches=branches, used_at=checkpoint.used_at, partial=partial)
+            checkpoint = replace(known, windows=windows, branches=branches, used_at=checkpoint.used_at)
             self.remove(known)
         self._checkpoints[checkpoint.key] = checkpoint
         self._on_change(checkpoint, True)
         self._anchors.assign(checkpoint.anchor.keys, checkpoint)
         self._leaves.set_anchor(checkpoint.key, True)
         self._namespaces[checkpoint.anchor.namespace] += 1
-        for blocks in checkpoint.kept_blocks:
+        for blocks in checkpoint.windows.values():
             self._reference(blocks)
             self._track(blocks, checkpoint.used_at)
         self._blocks += _answer_blocks(checkpoint)
         self._trim()
 
-    def attach_partial(self, anchor: Key, block: Chain) -> Checkpoint | None:
-        """Keep a partial block with an anchor's checkpoint, and return that. Do nothing if this node keeps none."""
-        known = self.get(anchor)
-        if known is None:
-            return None
-        checkpoint = replace(known, partial=_merged(known.partial, {block.namespace: block}, TAILS_MAX))
-        self._track(block, checkpoint.used_at)
-        self._update(known, checkpoint)
-        return checkpoint
-
-    def detach_partial(self, anchor: Key, block: Chain) -> None:
-        """Leave a partial block of an anchor's checkpoint to LRU."""
-        known = self.get(anchor)
-        if known is not None and block.namespace in known.partial:
-            others = _without(known.partial[block.namespace], block)
-            self._update(known, replace(known, partial={**known.partial, block.namespace: others}))
-
     def attach_answer(self, anchor: Key, blocks: Chain) -> None:
         """Remember an answer's blocks with an anchor's checkpoint, if this node keeps it."""
         known = self.get(anchor)
         if known is not None:
-            answers = _merged(known.answers, {blocks.namespace: blocks}, TAILS_MAX * len(blocks))
+            earlier = _without(known.answers.get(blocks.namespace, blocks), blocks)
+            latest = Chain.join([earlier, blocks])[-TAILS_MAX * len(blocks) :]
+            answers = {**known.answers, blocks.namespace: latest}
             self._update(known, replace(known, answers=answers))
 
     def unreferenced(self, blocks: Chain) -> Chain:
@@ -165,10 +142,6 @@ class CheckpointTable:
         self._checkpoints[checkpoint.key] = checkpoint
         self._anchors.assign(checkpoint.anchor.keys, checkpoint)
         self._on_change(checkpoint, True)
-        for blocks in checkpoint.partial.values():
-            self._reference(blocks)
-        for blocks in known.partial.values():
-            self._release(blocks)
         self._blocks += _answer_blocks(checkpoint) - _answer_blocks(known)
         self._trim()
 
@@ -202,7 +175,7 @@ class CheckpointTable:
         self._leaves.set_anchor(checkpoint.key, False)
         _dereference(self._namespaces, checkpoint.anchor.namespace)
         self._blocks -= _answer_blocks(checkpoint)
-        return [self._release(blocks) for blocks in checkpoint.kept_blocks]
+        return [self._release(blocks) for blocks in checkpoint.windows.values()]
 
     def evict(self, checkpoint: Checkpoint) -> None:
         """Remove a checkpoint, and queue its blocks for eviction."""
@@ -217,15 +190,6 @@ class CheckpointTable:
 
 def _answer_blocks(checkpoint: Checkpoint) -> int:
     return sum(map(len, checkpoint.answers.values()))
-
-
-def _merged(older: Mapping[int, Chain], newer: Mapping[int, Chain], blocks_max: int) -> dict[int, Chain]:
-    """Return the blocks of both, by namespace, with at most the latest ``blocks_max`` for those in ``newer``."""
-    merged = dict(older)
-    for namespace, blocks in newer.items():
-        earlier = _without(older.get(namespace, blocks), blocks)
-        merged[namespace] = Chain.join([earlier, blocks])[-blocks_max:]
-    return merged
 
 
 def _without(blocks: Chain, others: Chain) -> Chain:

@@ -283,17 +283,3 @@ async def test_checkpoint_of_a_request_during_the_adoption_is_recorded(kept, mon
         patch.setattr("p2pkv.agent.kept.checkpoints.STEP_CHECKPOINTS", 0)
         await serve_hybrid(node := await kept(), [b"new" * 8])
     await until(lambda: not node.plane.placement.eviction.restoring and checkpoints(node) == [b"old" * 8, b"new" * 8])
-
-
-async def test_partial_block_stays_with_its_adopted_checkpoint(kept):
-    node, keys = await kept(), [os.urandom(16) for _ in range(3)]
-    await serve_hybrid(node, keys[:1])
-    await serve_hybrid(node, keys[1:])
-    anchor = Chain.of(BLUE.namespace, keys[-1:]).unpacked[0]
-    node.plane.placement.eviction.pool_advisor.checkpoints.attach_partial(anchor, Chain.of(STATE.namespace, keys[:1]))
-    await node.stop()
-    node = await kept()
-    await until(lambda: node.plane.placement.eviction.pool_advisor)
-    assert (
-        node.plane.placement.eviction.pool_advisor.checkpoints.get(anchor).partial[STATE.namespace].hashes == keys[:1]
-    )
