@@ -493,7 +493,7 @@ class LeafPolicy:
     def price(self, count: int, now: float, skipped: int = 0) -> float:
         """Return the mean value of ``count`` victims after the next ``skipped``, in expected reuses per second."""
 
-    def next_victims(self, count: int, most: int, now: float) -> list[tuple[bytes, list[_Usage], int, float]]:
+    def next_victims(self, count: int, most: int, now: float) -> list[tuple[bytes, list[_Usage], int, float, bool]]:
         """Return up to ``most`` prompts with blocks among the next ``count`` victims, as the fields of a ``Victim``."""
 
     def value(self, usage: _Usage) -> float:

@@ -154,5 +154,5 @@ class Forwarding:
 
     @staticmethod
     def worth(victims: Sequence[Victim], price: float) -> list[Victim]:
-        """Return the victims that are worth a price."""
-        return [victim for victim in victims if not price or victim.value > GAIN_MIN * price]
+        """Return the victims that are worth a price. Between two uses, a prompt displaces others at most once."""
+        return [victim for victim in victims if not price or (not victim.adopted and victim.value > GAIN_MIN * price)]

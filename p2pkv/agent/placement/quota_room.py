@@ -69,7 +69,7 @@ class QuotaRoom:
             shared = cold.has(prompt.keys).rfind(0) + 1
             if 2 * shared <= len(prompt):
                 usage = _usage(blocks[at : at + 1], len(prompt), now)
-                victims.append(Victim(prompt.keys, usage, shared, advisor.value(usage, len(prompt))))
+                victims.append(Victim(prompt.keys, usage, shared, advisor.value(usage, len(prompt)), False))
         return victims
 
     def _shortage(self, advisor: PooledAdvisor, namespace: int, more: int) -> int:

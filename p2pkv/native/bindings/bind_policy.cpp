@@ -58,7 +58,7 @@ nb::list next_victims(LeafPolicy& policy, size_t count, size_t most, double now)
         std::vector<UsageFields> usage;
         for (const auto& [blocks, uses, put, generation, gap_s, idle_s, ends_prompt] : branch.usage)
             usage.emplace_back(blocks, uses, put, generation, gap_s, idle_s, ends_prompt);
-        out.append(nb::make_tuple(pack(branch.chain), usage, branch.shared, branch.value));
+        out.append(nb::make_tuple(pack(branch.chain), usage, branch.shared, branch.value, branch.adopted));
     }
     return out;
 }

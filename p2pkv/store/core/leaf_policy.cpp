@@ -61,6 +61,7 @@ void LeafPolicy::use(const std::vector<Key>& chain, double now) {
         usage.uses += usage.uses != UINT32_MAX;
         usage.idle_s = 0;
         usage.ends_prompt = each == runs.rbegin();
+        run.adopted = false;
         record_use(run, usage, now);
     }
     end_request(now);
@@ -274,7 +275,7 @@ std::vector<LeafPolicy::Branch> LeafPolicy::next_victims(size_t count, size_t mo
         for (const auto& [victim, stored, blocks] : losses) {
             if (branches.size() == most) break;
             if (included.contains(victim) || is_stranded(*victim)) continue;
-            Branch branch{{}, {}, 0, 0};
+            Branch branch{{}, {}, 0, 0, true};
             std::vector<const Run*> path;
             size_t freed = 0;
             for (const Run* run = victim; run != &root_; run = run->before) {
@@ -289,6 +290,7 @@ std::vector<LeafPolicy::Branch> LeafPolicy::next_victims(size_t count, size_t mo
                 included.insert(run);
                 freed += size;
                 branch.value += value_of(*run, now) * static_cast<double>(size);
+                branch.adopted = branch.adopted && run->adopted;
             }
             if (branch.shared > freed) continue;  // moving it would copy more blocks than it frees
             branch.value /= static_cast<double>(freed);
@@ -340,6 +342,7 @@ void LeafPolicy::adopt(const std::vector<Key>& chain, const std::vector<Usage>& 
             // The other cache has observed these blocks up to their current age, so the model must not count that again.
             reuse_.forgotten(kind_of(*each->second), each->second->idle_s, -static_cast<double>(history.blocks));
             history = *each->second;
+            adopted.adopted = true;
         }
         record_use(adopted, history, now);
     }
@@ -356,6 +359,7 @@ bool LeafPolicy::grow(Key last, std::vector<Key> keys, const Usage& usage, doubl
     known_ += keys.size();
     Run& run = *add(std::move(keys), &before, usage.generation, usage.put);
     reuse_.forgotten(kind_of(usage), usage.idle_s, -static_cast<double>(run.keys.size()));  // as in `adopt`
+    run.adopted = true;
     record_use(run, usage, now, before.use_seq - 1);
     growing_[run.keys.back()] = &run;
     end_request(now);
@@ -456,6 +460,7 @@ LeafPolicy::Run* LeafPolicy::split(Run* rest, size_t size) {
     first->ends_prompt = rest->ends_prompt;
     first->observed = rest->observed;
     first->protected_until = rest->protected_until;
+    first->adopted = rest->adopted;
     first->use_seq = ++use_seq_ * kUseSeqStep;
     first->kind = rest->kind;
     first->cached = std::min(rest->cached, size);

@@ -69,6 +69,7 @@ class LeafPolicy {
         std::vector<Usage> usage;
         size_t shared;
         double value;  // the mean of the other blocks
+        bool adopted;  // it has moved since its last use
     };
     // Count an evicted block among the next victims for as long as `is_queued` says that the store still has it.
     void watch_queue(std::function<bool(Key)> is_queued) { is_queued_ = std::move(is_queued); }
@@ -120,6 +121,7 @@ class LeafPolicy {
         double protected_until = 0;  // 0 if unprotected; it selects the leaf group, so it changes only outside of one
         bool ends_prompt = false;  // at its last use
         bool observed = false;  // its next use would be seen here, so its idle time counts towards the model
+        bool adopted = false;  // another cache gave it up, and it has not been used since
         uint64_t queue_seq = 0;  // its key in `queue_`, or 0
         Key anchor = 0;  // while the run is queued, the block without which it is useless, or 0
         Kind kind = kEverything;

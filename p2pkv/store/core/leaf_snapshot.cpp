@@ -13,7 +13,7 @@ namespace {
 // A run in a snapshot, followed by its keys. This is a stored format (docs/memory-format.md).
 struct SavedRun {
     uint32_t before;  // the number of an earlier run, counted from 1; 0 at the start of a prompt
-    uint32_t blocks, cached, uses, put, generation, ends_prompt, unused;
+    uint32_t blocks, cached, uses, put, generation, ends_prompt, adopted;
     double used_s, gap_s;
 };
 static_assert(sizeof(SavedRun) == 48);
@@ -39,7 +39,7 @@ void LeafPolicy::save(Run& last) {
         Run& run = *path.back();
         const SavedRun saved{run.before->number, static_cast<uint32_t>(run.keys.size()),
                              static_cast<uint32_t>(run.cached), run.uses, static_cast<uint32_t>(run.put),
-                             run.generation, run.ends_prompt, 0, run.used_s, run.gap_s};
+                             run.generation, run.ends_prompt, run.adopted, run.used_s, run.gap_s};
         snapshot_->unread.append(reinterpret_cast<const char*>(&saved), sizeof saved);
         snapshot_->unread.append(reinterpret_cast<const char*>(run.keys.data()), run.keys.size() * sizeof(Key));
         run.snapshot = snapshots_;
@@ -88,6 +88,7 @@ void LeafPolicy::restore(std::string_view snapshot, double now) {
         const auto& [run, saved] = runs[i];
         const double idle_s = std::clamp(now - saved.used_s, 0.0, 1e9);
         record_use(*run, {saved.blocks, saved.uses, saved.put, saved.generation, saved.gap_s, idle_s, saved.ends_prompt != 0}, now);
+        run->adopted = saved.adopted != 0;
         set_cached(*run, saved.cached, now);
         reuse_.forgotten(run->kind, idle_s, -static_cast<double>(saved.blocks));  // as in `adopt`
     }

@@ -45,6 +45,8 @@ class Victim(NamedTuple):
     shared: int
     value: float
     """The mean value of the other blocks."""
+    adopted: bool
+    """Whether it has moved since its last use."""
 
     @property
     def blocks(self) -> int:

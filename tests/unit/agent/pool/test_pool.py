@@ -64,7 +64,7 @@ def test_system_prompt_is_owned_by_every_node() -> None:
     assert all(node.pool.stats.borrowed_prompts for node in cell.nodes)
 
 
-async def test_equally_busy_nodes_do_not_pass_prompts_around() -> None:
+async def test_equally_busy_nodes_forward_a_prompt_at_most_once() -> None:
     cell = await full_cell(4)
     for name in range(1_000):
         await cell.serve(Request(2 + name / 10, prompt(2_000 + name, 20)), name % 4)
