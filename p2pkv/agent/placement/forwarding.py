@@ -15,7 +15,6 @@ from functools import cached_property
 from typing import Final
 
 from p2pkv.agent.placement.facts import PeerFacts
-from p2pkv.agent.placement.homes import GAIN_MIN
 from p2pkv.agent.placement.quota_room import QuotaRoom
 from p2pkv.index.chain import Chain
 from p2pkv.index.hashing import KEY_BYTES, index_keys
@@ -155,4 +154,4 @@ class Forwarding:
     @staticmethod
     def worth(victims: Sequence[Victim], price: float) -> list[Victim]:
         """Return the victims that are worth a price. Between two uses, a prompt displaces others at most once."""
-        return [victim for victim in victims if not price or (not victim.adopted and victim.value > GAIN_MIN * price)]
+        return [victim for victim in victims if not price or (not victim.adopted and victim.value > price)]

@@ -31,10 +31,6 @@ HOMES_TRIED: Final = 3
 """Number of holders that are asked to keep a prompt. The index does not show which of them only borrowed it."""
 CACHED_FRACTION_MIN: Final = 2 / 3
 """Fraction of a prompt, after its local prefix, that a peer must own for the prompt to be borrowed from that peer."""
-GAIN_MIN: Final = 1.2
-"""Factor by which a prompt must be worth more than the blocks that it displaces. It keeps equally busy nodes from
-passing prompts around.
-"""
 
 
 class KeepHere(NamedTuple):
@@ -161,6 +157,6 @@ class Homes:
         missing = self._store.present(namespace, offer.hashes).count(0)
         added = self._store.core.needed(namespace, offer.hashes).count(0)
         price = self.price(advisor, namespace, added, now) if added else 0.0
-        is_worth_it = not price or advisor.value(offer.usage, added) > GAIN_MIN * price
+        is_worth_it = not price or advisor.value(offer.usage, added) > price
         fits = missing < advisor.room(namespace).capacity and self._quota.admits(layout, len(offer.hashes), missing)
         return is_worth_it and fits, price

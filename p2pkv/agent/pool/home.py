@@ -80,7 +80,7 @@ class Home:
         return Price(price, is_reading=self._link.incoming.is_busy(node))
 
     def on_offer(self, node: int, offer: Offer) -> Offered:
-        """Take over a prompt if, by this node's own model, it is worth clearly more than what it displaces."""
+        """Take over a prompt if, by this node's own model, it is worth more than what it displaces."""
         namespace = offer.namespace
         advisor = self._advisor(node, namespace)
         if not offer.hashes or sum(part[0] for part in offer.usage) != len(offer.hashes):
