@@ -38,8 +38,8 @@ How much of a disk is protected?           ``disk_share``
 Users' orders come before all of this. A retention lease exempts a block from eviction, so its copy is always needed. A
 deletion removes every copy, and ``late_pages`` keeps it from being saved again. A drain moves blocks as they are.
 
-A heuristic stays only if it gains a point of hit rate, or 3 % of capacity or TTFT. The gains that the modules state are
-each from one trace replay, with and without the rule.
+A heuristic stays only if it gains a point of hit rate, or 3 % of capacity or TTFT. The modules state gains from replays
+with and without the rule, mostly on simulated engines and disks.
 """
 
 from __future__ import annotations

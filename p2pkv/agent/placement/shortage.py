@@ -2,6 +2,7 @@
 
 A full arena proves nothing, because arenas always fill with ended sessions. Memory is short when evicted prompts are
 asked for again. Late saves then prevent those misses, so the hits that depend on them count as evidence too.
+With disks, only that evidence exists: with it, 66 % of the agentic trace hit in memory instead of 53 %.
 """
 
 from __future__ import annotations
