@@ -21,8 +21,8 @@ GROUPS_MAX: Final = 256
 class OfferedCheckpoint(msgspec.Struct, frozen=True, array_like=True):
     """The namespace and blocks of each windowed group at the end of the full-attention block ``anchor``.
 
-    ``branches`` is the number of prompts that have continued from the checkpoint. Release 1.5.0 sends a fifth field,
-    which is ignored.
+    ``branches`` is the number of prompts that have continued from the checkpoint. The fifth position is reserved,
+    because release 1.5.0 uses it.
     """
 
     namespace: U64

@@ -204,10 +204,10 @@ MATCH_BATCHES: Final = "match-batches"
 class Tail(msgspec.Struct, frozen=True, array_like=True):
     """What a request leaves in one KV cache group beyond its prompt's last block boundary.
 
-    ``partial`` is the hash from inside a block under which the engine is about to share a page. ``anchor`` is the
-    namespace and hash of the full-attention block that ends at the boundary, if there is one. ``resumed`` is the
+    ``partial`` is the hash from inside a block under which the engine is about to share a page. ``resumed`` is the
     ``partial`` of the earlier prompt that the request continues. ``answer`` has the blocks that a windowed group
-    may have cached at the end of the request's answer.
+    may have cached at the end of the request's answer. Their ``anchor`` is the namespace and hash of the full-attention
+    block that ends at the boundary.
     """
 
     partial: BlockHash | None = None

@@ -69,8 +69,7 @@ class TailReports:
                 continue
             resumes_inside_block = hit_tokens < tokens and hit_tokens % layout.block_tokens != 0
             resumed = self._hash_at(request, hit_tokens) if resumes_inside_block else None
-            anchor = self._anchor(request, layout, tokens)
-            self._report(layout, Tail(get_block_hash(block.block_hash), anchor, resumed))
+            self._report(layout, Tail(partial=get_block_hash(block.block_hash), resumed=resumed))
 
     def _anchor(self, request: Any, layout: Layout, tokens: int) -> tuple[int, bytes] | None:
         """Return the first full-attention block of a layout's shard that ends at the last boundary up to a position.
