@@ -2,6 +2,7 @@
 
 import queue
 import threading
+from concurrent import futures
 from types import SimpleNamespace
 
 import pytest
@@ -14,6 +15,7 @@ from tests.vllm.paged_fleet import BLOCKING, A, B, agents, fleet  # noqa: F401 (
 from vllm.v1.engine import core
 
 from p2pkv.connectors.pages.worker import PageWorker
+from p2pkv.connectors.vllm.paged import worker
 from tests.cluster.agents import eventually
 from tests.vllm import paged_fleet
 from tests.vllm.engine import PATIENCE_MS
@@ -44,11 +46,11 @@ class LoopEngine(PagedEngine):
 
 
 @pytest.fixture
-def loading(fleet, monkeypatch):
+def loading(fleet, monkeypatch, request):
     """Yield an engine with a request whose load ends only after ``release`` is set."""
     monkeypatch.setattr(paged_fleet, "PagedEngine", LoopEngine)
     source = fleet.start(A)
-    engine = fleet.start(B, BLOCKING)
+    engine = fleet.start(B, BLOCKING, **getattr(request, "param", {}))
     prompt = prompt_of()
     source.computes(prompt)
     eventually(lambda: fleet.seen(prompt) == 160)
@@ -61,9 +63,17 @@ def loading(fleet, monkeypatch):
         return load(*arguments)
 
     sleeps = []
+    waits = []
+
+    def record_wait(loads, timeout_s, return_when):
+        waits.append((len(loads), timeout_s > 0))
+        futures.wait(loads, timeout_s, return_when)
+
+    monkeypatch.setattr(worker, "wait", record_wait)
     monkeypatch.setattr(PageWorker, "load", held_load)
     monkeypatch.setattr(core, "time", SimpleNamespace(sleep=sleeps.append))
-    yield SimpleNamespace(engine=engine, request=engine.add(prompt), prompt=prompt, release=release, sleeps=sleeps)
+    added = engine.add(prompt)
+    yield SimpleNamespace(engine=engine, request=added, prompt=prompt, release=release, sleeps=sleeps, waits=waits)
     release.set()
 
 
@@ -71,6 +81,7 @@ def test_loop_does_not_sleep_between_a_load_and_its_request(loading):
     engine = loading.engine
     for _ in range(3):
         engine._process_engine_step()
+    assert loading.waits == [(1, True)] * 3  # or the loop would spin
     loading.release.set()
 
     def has_answered():
@@ -88,4 +99,12 @@ def test_loop_sleeps_while_a_request_waits_for_something_else(loading):
     engine._process_engine_step()
     engine.add(loading.prompt)  # it waits for the first one's pages
     engine._process_engine_step()
+    assert len(loading.sleeps) == 1
+
+
+@pytest.mark.parametrize("loading", [{"data_parallel_size": 2}], indirect=True)
+def test_data_parallel_rank_does_not_hold_up_the_others(loading):
+    loading.engine._process_engine_step()
+    assert loading.request.status.name == "WAITING_FOR_REMOTE_KVS"
+    assert loading.waits == []
     assert len(loading.sleeps) == 1

@@ -107,9 +107,9 @@ class Requests:
         """Whether any KV load is in flight."""
         return bool(self._loading)
 
-    def are_all_loading(self, names: Collection[str]) -> bool:
-        """Return whether there are any requests among ``names``, and each has a load in flight."""
-        return bool(names) and all(name in self._loading for name in names)
+    def is_loading(self, name: str) -> bool:
+        """Return whether a request has a load in flight."""
+        return name in self._loading
 
     def loadable(self, request: Any, have: int, limits: Limits) -> int | None:
         """Return the number of tokens that a request can load from the cache beyond its first ``have`` tokens.

@@ -403,8 +403,9 @@ class SchedulerSide:
         tracked = self.watch.scheduled(self._step, flush=bool(stopped))
         self.late_saves.end_step(planned, self._core.scheduler.requests)
         new_loads = self.requests.take_loads(computes=bool(planned.num_scheduled_tokens))
-        may_wait = self._steps_alone and not planned.num_scheduled_tokens
-        self._awaits_load = may_wait and self.requests.are_all_loading(self._unfinished)
+        # With several requests, one whose load has ended would wait for another's.
+        may_wait = self._steps_alone and len(self._unfinished) == 1 and not planned.num_scheduled_tokens
+        self._awaits_load = may_wait and self.requests.is_loading(next(iter(self._unfinished)))
         loads = [load._replace(busy_pages=self.watch.busy(load.pages)) for load in new_loads]
         return Step(
             self._step,
