@@ -94,11 +94,13 @@ def build_app(
     Raises:
         ConfigError: the token file is unreadable or invalid.
     """
-    app = FastAPI(title="p2pkv agent", version=p2pkv.__version__, openapi_url=None, docs_url=None, redoc_url=None)
+    app = FastAPI(title="p2pkv agent", version=p2pkv.__version__, openapi_url=None)
     app.router.route_class = _Route
-    # FastAPI adds the schema's route, which must be a _Route too.
-    app.openapi_url = "/openapi.json"
-    app.setup()
+
+    @app.get("/openapi.json", include_in_schema=False)  # FastAPI's own route would be no _Route
+    async def schema() -> Response:
+        return as_json(app.openapi())
+
     app.state.network = plane.network  # it watches the server's certificate files
     add_error_handlers(app)
     add_schemas(app)
