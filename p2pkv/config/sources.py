@@ -23,6 +23,7 @@ ENV_RESERVED: Final = frozenset(
 SERVICE_NAME: Final = re.compile(r"_SERVICE_HOST$|_SERVICE_PORT(_\w+)?$|_PORT_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?$")
 SERVICE_ADDRESS: Final = re.compile(r"(tcp|udp|sctp)://\S+:\d+$", re.IGNORECASE)
 SHOW_CONFIG_HINT: Final = "`p2pkv agent --show-config` prints every key."
+REMOVED_HINT: Final = "If the key worked before an upgrade, the changelog says why it was removed."
 
 
 def _known() -> dict[str, tuple[Kind, bool]]:
@@ -183,9 +184,8 @@ def _unknown(key: str, source: str) -> ConfigError:
     near = difflib.get_close_matches(plain, KNOWN, n=1, cutoff=0.5)
     same = [known for known in KNOWN if known.rpartition(".")[2] == plain.rpartition(".")[2]]
     near = same[:1] if same and plain not in KNOWN and "." not in plain else near or same[:1]
-    return ConfigError(
-        f"unknown key {key!r} from {source}", hint=f"Did you mean {near[0]!r}?" if near else SHOW_CONFIG_HINT
-    )
+    suggestion = f"Did you mean {near[0]!r}?" if near else SHOW_CONFIG_HINT
+    return ConfigError(f"unknown key {key!r} from {source}", hint=f"{suggestion} {REMOVED_HINT}")
 
 
 def _check(config: Config, sources: Mapping[str, str]) -> None:

@@ -123,6 +123,7 @@ def test_show_config_output_is_valid_configuration(tmp_path: Path) -> None:
         ("peer:\n  rack: [a, b]\n", ["peer.rack", "one value"]),
         ("http:\n  adapters: [sql]\n", ["http.adapters", "'sql'", "name=path"]),
         ("peer:\n  heartbeat-ms: 100\n", ["peer.heartbeat_ms"]),
+        ("peer:\n  remember_s: 5\n", ["peer.remember_s", "line 2", "removed"]),
         ("Peer:\n  port: 1\n", ["peer.port"]),
         ("peer:\n  rack: Z\xfcrich\n".encode("latin-1"), ["UTF-8", "line=2"]),
         ("state_dir: ~nobody-of-this-name/x\n", ["state_dir", "line 1", "~nobody-of-this-name"]),
