@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import re
+import socket
 from pathlib import Path
 
 import pytest
@@ -78,7 +79,20 @@ def serve(cache, keys: list[bytes]) -> None:
         cache.put(keys[found:], blocks_of(keys[found:], BLOCK), deadline_ms=30_000)
 
 
-def test_a_healthy_full_cell_raises_no_alert_and_no_warning(cluster: Cluster, tmp_path: Path) -> None:
+@pytest.fixture
+def stop_keeping_port():
+    """Yield a function that stops an agent. Its peer port then refuses connections, and goes to no other test."""
+    with socket.socket() as holder:
+        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+
+        def stop(agent: AgentProcess) -> None:
+            agent.terminate()
+            holder.bind(("127.0.0.1", agent.peer_port))
+
+        yield stop
+
+
+def test_a_healthy_full_cell_raises_no_alert_and_no_warning(cluster: Cluster, tmp_path, stop_keeping_port) -> None:
     program("promtool")
     options = {"capacity": "8MiB", "keeper": True}
     disk = {"disk.capacity": "32MiB", "disk.path": tmp_path / "disk"}
@@ -88,7 +102,7 @@ def test_a_healthy_full_cell_raises_no_alert_and_no_warning(cluster: Cluster, tm
     idle = cluster.launch(**options, settings={"events.subscribe": f"ipc://{cluster.directory}/no-engine"}).ready()
     stopped_seed = cluster.launch(seeds=(idle.address,)).ready()
     seeds = (idle.address, stopped_seed.address)
-    stopped_seed.terminate()
+    stop_keeping_port(stopped_seed)
     busy = [cluster.launch(seeds=seeds, **options, settings=each) for each in ({}, lower_tiers, limited_disk)]
     caches = [agent.ready().open(make_layout(BLOCK)) for agent in busy]
     for agent in busy:
@@ -130,9 +144,9 @@ def test_prompts_that_return_after_their_eviction_raise_both(cluster: Cluster, t
     assert "arena-full" in warnings(agent)
 
 
-def test_a_cell_of_one_node_has_no_warning(cluster: Cluster) -> None:
+def test_a_cell_of_one_node_has_no_warning(cluster: Cluster, stop_keeping_port) -> None:
     agent = cluster.launch().ready()
-    agent.terminate()
+    stop_keeping_port(agent)
     agent.arguments += ["--peer-port", str(agent.peer_port), "--seed", agent.address]  # as the chart's DNS name does
     agent.launch()
     wait_until_ready(agent.ready())
