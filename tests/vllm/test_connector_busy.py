@@ -86,7 +86,7 @@ def test_repeated_lookups_do_not_let_later_requests_overtake(fleet, always_stale
 @pytest.mark.parametrize("busy", [False, True])
 def test_only_an_idle_engine_waits_for_a_load(fleet, monkeypatch, busy):
     a, b, waits = fleet.start(A), fleet.start(B, BLOCKING), []
-    monkeypatch.setattr("p2pkv.connectors.vllm.paged.worker.wait", lambda loads, _: waits.append(futures.wait(loads)))
+    monkeypatch.setattr("p2pkv.connectors.vllm.paged.worker.wait", lambda loads, *_: waits.append(futures.wait(loads)))
     if busy:
         occupy(b)
     request = b.add(fleet.computed_by(a))

@@ -38,7 +38,7 @@ def put(agent, layout, keys):
     cache = agent.open(layout)
     for at in range(0, len(keys), 4096):
         batch = keys[at : at + 4096]
-        assert all(cache.put(batch, [bytes(layout.block_bytes)] * len(batch)))
+        assert all(cache.put(batch, [bytes(layout.block_bytes)] * len(batch), deadline_ms=PATIENCE_MS))
 
 
 @pytest.mark.parametrize(
