@@ -12,7 +12,7 @@ from p2pkv.connectors.gpu.copiers import BATCH_BYTES
 from p2pkv.connectors.pages.worker import PageWorker
 from p2pkv.connectors.vllm.paged.load_queue import LOADS
 from p2pkv.connectors.vllm.paged.metadata import Blocks, Load, Step
-from tests.cluster.agents import eventually
+from tests.cluster.agents import FOREVER_MS, eventually
 from tests.cuda import standin
 from tests.cuda.worker_ranks import KEYS, LAYERS, LAYOUT, PAGE_BYTES, PAGES, RANK, Rank, store
 
@@ -59,7 +59,8 @@ def test_threads_that_call_nixl_have_selected_their_gpu(cluster, start, monkeypa
 
 
 def test_a_128k_load_takes_full_batches(cluster, start):
-    (agent,) = cluster.start(capacity="256GiB", program=["-m", "tests.cuda.large_agent"])
+    settings = {"store.lease_ttl_ms": FOREVER_MS}  # the stand-in's kernel is slow on a busy CPU
+    (agent,) = cluster.start(capacity="256GiB", program=["-m", "tests.cuda.large_agent"], settings=settings)
     store(agent)
     rank, pages = start(agent, 8192), np.random.default_rng(0).permutation(8192).tolist()
     assert rank.pages.wait_registered(100)
