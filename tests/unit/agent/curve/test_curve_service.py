@@ -170,13 +170,18 @@ async def test_lost_lookups_are_counted_and_logged_once(
     assert caplog.text.count("the capacity curve omits") == 1
 
 
-async def test_tokens_without_a_checkpoint_hit_at_no_size(start: Start) -> None:
+async def test_tokens_without_a_checkpoint_hit_at_no_size(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     *simulating, node = await cell(start, 3)
     keys = prompt(32)
     await look_up(node, keys)
     await replayed_by(*simulating)
-    node.plane.misses.add_computed(Cause.NO_CHECKPOINT, 8 * BLUE.block_tokens)
-    await look_up(node, keys)
+    simulators = [each.plane.curve._simulator for each in simulating]
+    with monkeypatch.context() as paused:  # a running step could count the batch's report before its lookup
+        paused.setattr("p2pkv.agent.curve.simulator.Simulator.tick", lambda _: None)
+        await until(lambda: all(each._step is None or each._step.done() for each in simulators))
+        node.plane.misses.add_computed(Cause.NO_CHECKPOINT, 8 * BLUE.block_tokens)
+        await look_up(node, keys)
+        await until(lambda: all(each._simulation._reported.no_checkpoint_tokens for each in simulators))
     curve = await curve_with(node, 0.75)
     assert {point.hit_rate for point in curve.points} == {0.75}
 
