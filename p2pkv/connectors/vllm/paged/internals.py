@@ -289,9 +289,9 @@ class EngineCore:
         self.before_workers_stop(finish)
 
     def skip_pauses(self, has_waited: Callable[[], bool]) -> None:
-        """Skip vLLM's sleep of 1 ms after an empty step, if ``has_waited`` says that the step has waited by itself.
+        """Skip vLLM's sleep of 1 ms after an empty step, if ``has_waited`` returns True for that step.
 
-        vLLM's loop sleeps unless a step says that it has run the model. Only the loop is told so.
+        vLLM's loop sleeps unless ``step_fn`` returns ``model_executed``. ``post_step`` still gets the real value.
         """
         is_skipping = False
 
